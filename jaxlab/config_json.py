@@ -391,8 +391,11 @@ def match_spelling(path: str, known: Container[str]) -> str:
 def get_policy_field(policy: object, name: str, default: object = None) -> Any:
     """Reads a field of the built-in policy configs from any policy config.
 
-    In a user's own class only the released name has that meaning: its `model`, say,
-    need not be a Hub name.
+    `name` is the field's standard name, but the attribute is read under the name with
+    which the field was first released: "model" reads `policy.folder`. In a user's own
+    class only the released name has the built-in meaning. A field called `model` in
+    such a class, say, need not be a Hub name. Returns `default` if the config lacks the
+    attribute.
     """
     return getattr(policy, _invert(_VLM | _POINTER)[name], default)
 
@@ -430,7 +433,12 @@ def _infer_old_defaults(kind: str, stored: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _infer_old_router(stored: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the field that keeps a model with one expert a token as 0.6.0 ran it."""
+    """Returns the `unweighted_top1` setting that an older stored model needs, or {}.
+
+    jaxlab 0.6.0 renormalized the router's weight even if each token went to a single
+    expert. So a stored model with `experts_per_token` 1 and `experts_sum_to_one` gets
+    `{"unweighted_top1": True}`, and runs as it did in that release.
+    """
     is_top1 = stored.get("experts") and stored.get("experts_per_token") == 1
     is_normalized = stored.get("experts_sum_to_one")
     return {"unweighted_top1": True} if is_top1 and is_normalized else {}
@@ -512,7 +520,13 @@ def omit_later_defaults(tree: Any) -> Any:
 
 
 def _is_later_default(kind: str, name: str, value: Any) -> bool:
-    """Returns whether a later field has its default, or its value in older configs."""
+    """Returns whether a field that was added after 0.2.0 has its default value.
+
+    `kind` is the stored name of the config's class, and `name` that of the field. The
+    default in `LATER_DEFAULTS` counts, and so does the value that `OLD_DEFAULTS` gives
+    the field in older configs. The result is False for a field that `LATER_DEFAULTS`
+    does not list.
+    """
     defaults = LATER_DEFAULTS.get(kind, {})
     if name not in defaults:
         return False

@@ -159,7 +159,12 @@ def _evaluate(loop: Loop, step: int, state: State, saves: bool = False) -> None:
 
 
 def _lacks_checkpoint(loop: Loop, run: config.Run, start: int) -> bool:
-    """Returns whether the run died between an evaluation's snapshot and checkpoint."""
+    """Returns whether a checkpoint was due at the resumed step, but is missing.
+
+    If an evaluation and a checkpoint are due at the same step, the loop writes a
+    snapshot, evaluates, and only then starts the checkpoint. A run that died in between
+    resumes from the snapshot, and still has to write the checkpoint.
+    """
     intervals = run.evaluate.every, run.checkpoint.every
     are_both_due = start > 0 and all(_is_due(start - 1, start, x) for x in intervals)
     return are_both_due and not loop.checkpointer.has_checkpoint(start)

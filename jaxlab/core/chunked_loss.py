@@ -132,10 +132,25 @@ _chunked_sums.defvjp(_forward, _backward, symbolic_zeros=True)
 
 
 def _sum_chunks(loss_fn, chunks, axes, argnums, x_btd, head, targets_bt, mask_bt):
-    """Returns the sums over at least `chunks` chunks a device, and their gradients.
+    """Returns the loss's sums and their gradients, computed in chunks of tokens.
 
-    Each device loops over its own shard of the batch, followed by one all-reduce. The
-    gradients are of `x_btd` and `head`; each is None unless in `argnums`.
+    Each device loops over its own shard of the batch. One all-reduce then adds up the
+    devices' sums, and their gradients of the head.
+
+    Args:
+        loss_fn: computes the sums of one chunk.
+        chunks: the number of chunks into which a device divides its tokens. On CPU the
+            size of a chunk is also limited, so there may be more.
+        axes: the mesh axes that shard the batch; empty if it is not sharded.
+        argnums: the gradients to compute: 0 for `x_btd`, 1 for `head`.
+        x_btd: the features.
+        head: the weights of the output head.
+        targets_bt: the target tokens.
+        mask_bt: the loss mask.
+
+    Returns:
+        The sums, and the pair of the gradients of `x_btd` and `head`. A gradient that
+        is not in `argnums` is None.
     """
 
     def per_device(x_btd, head, targets_bt, mask_bt):

@@ -224,8 +224,9 @@ def loading_dtype(plan: TuningPlan, path: KeyPath) -> str:
 def _store(role: WeightRole, x: chex.ArrayTree) -> chex.ArrayTree:
     """Casts a weight that has just been loaded; on CPU, always into a new buffer.
 
-    There a loaded array shares NumPy's memory, so it cannot be donated: the first
-    program to receive the frozen weights would hold a second copy of them all.
+    On CPU a loaded array shares its memory with NumPy, so the array cannot be donated.
+    Without the new buffer, the first program to receive the frozen weights would hold a
+    second copy of all frozen weights.
     """
     on_cpu = get_target_platform() == "cpu"
     if isinstance(x, jax.Array) and x.dtype == role.dtype and on_cpu:

@@ -69,9 +69,19 @@ def _gather_aborts_partitioner() -> bool:
 def _is_top_logit(
     logits: Array, nll_bt: Array, log_z_bt: Array, axis: int, manual: bool
 ) -> Array:
-    """Returns whether each target has the top logit, unless all logits are equal.
+    """Returns for each token whether its target has the highest logit.
 
-    The logsumexp has computed the maximum already, whereas an argmax is another pass.
+    If all of a token's logits are equal, the result is False. The target is compared
+    with the maximum, which the logsumexp has computed already, whereas an argmax would
+    be another pass over the logits.
+
+    Args:
+        logits: the logits, with the vocabulary along `axis`.
+        nll_bt: each target's negative log-likelihood.
+        log_z_bt: each token's logsumexp over the vocabulary.
+        axis: the vocabulary's axis in `logits`.
+        manual: whether `logits` is one device's shard of the vocabulary, under
+            `shard_map`.
     """
     top_bt = jnp.max(jax.lax.stop_gradient(logits), axis=axis)
     vocab = logits.shape[axis]

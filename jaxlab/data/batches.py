@@ -314,17 +314,22 @@ def _has_targets(flags: TokenArray) -> bool:
 
 
 def _get_fractions(mix: Sequence[MixedCorpus]) -> list[Fraction]:
-    """Returns each corpus's fraction of the examples that the earlier ones leave."""
+    """Returns each corpus's fraction of the examples that earlier corpora leave over.
+
+    The main corpus comes first, followed by those of `mix`. For example, overall
+    fractions of 1/2, 1/4 and 1/4 give 1/2, 1/2 and 1. `_interleave` takes this form.
+    """
     fractions = [corpus.fraction for corpus in mix]
     fractions.insert(0, 1 - sum(fractions, Fraction(0)))
     return [fraction / sum(fractions[i:]) for i, fraction in enumerate(fractions)]
 
 
 def _interleave(example: int, fractions: Sequence[Fraction]) -> tuple[int, int]:
-    """Returns an example's corpus, and the number of earlier examples from it.
+    """Returns the corpus of the example with this index, and its index in that corpus.
 
-    Of the first n examples, a corpus takes `ceil(n * fraction)`, and the next corpora
-    share the others in the same way. Integer arithmetic keeps this exact at any step.
+    `fractions` comes from `_get_fractions`. Of the first n examples, the first corpus
+    takes `ceil(n * fraction)`. The following corpora divide the remaining examples in
+    the same way. Integer arithmetic keeps this exact at any step.
     """
     for corpus, fraction in enumerate(fractions):
         taken = -(-example * fraction.numerator // fraction.denominator)

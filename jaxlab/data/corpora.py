@@ -79,9 +79,9 @@ class CorpusListing(NamedTuple):
 def list_files(corpus: str, validation: str | None = None) -> list[CorpusFile]:
     """Returns the files of a corpus and its validation corpus, with their splits.
 
-    A file of `validation` is never also a training file, and displaces those that are
-    named as a validation split. If both are the same corpus, as in `jaxlab eval`, all
-    of it is held out.
+    A file of `validation` is never also a training file. If `validation` is given, the
+    files of `corpus` that are named as a validation split are not used. If `corpus` and
+    `validation` are the same, as in `jaxlab eval`, all files are held out.
 
     Raises:
         UserError: a corpus is missing, or no file is left to train on.

@@ -111,7 +111,20 @@ def pack(flags: TokenArray, length: int, overlong: Overlong = "split") -> Packin
 def _fit_documents(
     spans: Spans, sizes: np.ndarray, length: int, overlong: Overlong
 ) -> tuple[np.ndarray, tuple[int, int, int, int]]:
-    """Returns the tokens to keep of each document, and the last fields of `Packing`."""
+    """Applies `overlong` to the documents, and counts what is lost.
+
+    Args:
+        spans: the result of `find_spans`.
+        sizes: each document's number of tokens.
+        length: the sequence length.
+        overlong: "truncate" keeps the responses that fit into a sequence; with any
+            other value, a conversation that does not fit is dropped.
+
+    Returns:
+        The number of tokens to keep of each document, which is 0 if it is dropped, and
+        the counts `truncated`, `dropped`, `without_loss` and `lost_targets` of
+        `Packing`.
+    """
     starts, loss_starts, loss_stops = spans
     # Document d has the runs first[d] to last[d], and keeps those before end[d].
     first, last = np.searchsorted(loss_starts, [starts, starts + sizes])

@@ -246,7 +246,12 @@ def is_message(value: object) -> bool:
 
 
 def _starts_conversation(text: str, pos: int, fields: Collection[str]) -> bool:
-    """Returns whether a file's first array is one record rather than all of them."""
+    """Returns whether the JSON array at `text[pos]` is a single conversation.
+
+    Otherwise it is an array of all the file's records. It is a conversation if another
+    array follows it, or if its first item is a chat message. A message does not count
+    if its text is in one of the requested `fields`, since it is then a record itself.
+    """
     decode = json.JSONDecoder().raw_decode
     with contextlib.suppress(ValueError, RecursionError):
         first = decode(text[pos + 1 :].lstrip())[0]

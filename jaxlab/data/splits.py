@@ -48,9 +48,11 @@ def split_from_name(
 
 
 def assign_files(names: Sequence[str]) -> list[str | None]:
-    """Returns each file's split by its name; None where documents are split by hash.
+    """Returns the split of each of a corpus's files, according to the files' names.
 
-    Files that all have the same split were chosen by the user, and are trained on.
+    None means that the file's documents are assigned to splits one by one, by hash. If
+    all files have the same split, as when the user has selected only `test.jsonl`, the
+    user means to train on them, and every result is None.
     """
     splits = [split_from_name(name) for name in names]
     if "train" not in splits:
@@ -69,9 +71,15 @@ def assign_files(names: Sequence[str]) -> list[str | None]:
 
 
 def _is_surely_split(name: str, split: str, is_dataset: bool) -> bool:
-    """Returns whether a keyword names a split although no file is named `train`.
+    """Returns whether a keyword such as "dev" in a file's name really names a split.
 
-    It does not in `requirements-dev.txt`, `how-to-test.txt` or `src/dev.json`.
+    This is asked only if the corpus has no file that is named `train`. The keyword is
+    no split in `requirements-dev.txt`, `how-to-test.txt` or `src/dev.json`.
+
+    Args:
+        name: the file's path within the corpus.
+        split: the split that the keyword suggests.
+        is_dataset: whether the corpus consists only of data files and READMEs.
     """
     path = Path(name)
     suffix = format_suffix(path)

@@ -26,7 +26,11 @@ BATCH_SIZE = 16
 
 
 def select_corpus(model: TrainedModel, corpus: str, tokenizer: str) -> TrainedModel:
-    """Returns a model whose held-out data is all of a corpus, or a built-in's split."""
+    """Returns the model with a config that evaluates it on `corpus`.
+
+    All of the corpus becomes held-out data, except that a built-in corpus keeps its
+    usual held-out split. `tokenizer` becomes the config's `data.tokenizer`.
+    """
     own = model.run.data
     if corpus == own.corpus and corpus not in BUILTIN_CORPORA and model.step:
         logger.warning(

@@ -107,7 +107,12 @@ def _has_run_as_base(options: Export, run: config.Run) -> bool:
 
 
 def _check_exported_base(options: Export, run: config.Run) -> None:
-    """Raises `UserError` unless `--base` can be the export of the run's base run."""
+    """Raises `UserError` if `--base` has another architecture than the run's model.
+
+    This is for a run whose base model is itself a jaxlab run. `--base` must then be the
+    Hugging Face export of that earlier run. The execution fields, the vocabulary size
+    and the fields that the run overrides may differ.
+    """
     assert options.base
     free = *EXECUTION_FIELDS, "vocab", *list_overridden(run)
     for field, value in vars(load_config(options.base)).items():

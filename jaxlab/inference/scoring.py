@@ -114,7 +114,10 @@ def rescore_run(
 
 
 def _is_in_study(folder: Path) -> bool:
-    """Returns whether a study has written the run's config, out of its code's reach."""
+    """Returns whether a run folder belongs to a study of `jaxlab research`.
+
+    A study writes the run's config to `run.json`, which the run's code cannot change.
+    """
     return (folder / "run.json").exists()
 
 

@@ -26,9 +26,11 @@ def shard_map_unchecked(
 
 
 def _map_over_no_axes(function: Callable[..., Any], *args: Any) -> Any:
-    """Traces an unchecked `shard_map` over all axes, and calls it over none.
+    """Calls `function` under a `shard_map` that has no axes and `check_vma=False`.
 
-    Nothing is sharded, so `function` sees the same shapes and mesh in both.
+    jax 0.12.1 rejects such a call. So this traces a `shard_map` over all mesh axes, and
+    then binds the traced equation with an empty set of axes. Nothing is sharded, so
+    `function` sees the same shapes and the same mesh in both forms.
     """
     mesh = jax.sharding.get_abstract_mesh()
     automatic = mesh.update_axis_types(dict.fromkeys(mesh.axis_names, AxisType.Auto))

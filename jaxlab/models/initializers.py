@@ -40,7 +40,12 @@ def fan_in_normal(scale: float) -> Initializer:
 
 
 def postpone(init: Initializer, path: Path) -> Initializer:
-    """Returns `init`, or within `init_in_groups` a stand-in that records its call."""
+    """Returns the initializer to use for the parameter at `path`.
+
+    Outside `init_in_groups`, and for the zeros initializer, that is `init` itself.
+    Otherwise it is a stand-in that returns zeros and records its key and shape, from
+    which `init_in_groups` later computes the real values.
+    """
     draws = _draws.get()
     if draws is None or init is nn.initializers.zeros:
         return init

@@ -52,10 +52,11 @@ def map_over_devices(
 
 @partial(jax.custom_vjp, nondiff_argnums=(0, 1))
 def _attend_sharded(attend, varying, q, k, v, segments):
-    """Maps `attend` over the devices.
+    """Runs `attend` on each device's shard of the queries, keys, values and segments.
 
-    The forward and backward passes each get a `shard_map`, because JAX cannot
-    differentiate one that is nested in another, such as the one over the replicas.
+    The forward and backward passes each get their own `shard_map`, because JAX cannot
+    differentiate a `shard_map` that is nested in another, such as the one over the
+    replicas. `varying` is as in `_shard_map`.
     """
     heads, rows, _ = _specs()
     return _shard_map(attend, (heads, heads, heads, rows), heads, varying)(
@@ -107,10 +108,11 @@ def _specs() -> tuple[PartitionSpec, PartitionSpec, PartitionSpec]:
 def _shard_map(
     function: Callable[..., Any], in_specs: Any, out_specs: Any, varying: frozenset
 ) -> Callable[..., Any]:
-    """Makes all mesh axes manual; the results vary over the outer axes `varying`.
+    """Wraps `function` in a `shard_map` that makes all remaining mesh axes manual.
 
-    The kernel does not declare how its outputs vary, so it needs `check_vma=False`,
-    even if all axes are manual already.
+    `varying` names axes of an enclosing `shard_map`, over which the results are marked
+    as varying. The attention kernel does not declare how its outputs vary, so it needs
+    a `shard_map` with `check_vma=False`, even if all axes are manual already.
     """
 
     def per_device(*arrays):
@@ -127,10 +129,12 @@ def _shard_map(
 
 
 def _shard_map_stages(function: Callable[..., Any], specs: Any, *arrays: Any) -> Any:
-    """Calls a `shard_map` that a pipeline's `vmap` shards along `stage`.
+    """Calls `function` under a `shard_map`, inside a pipeline's `vmap` over stages.
 
-    By default all devices would compute all stages, and `vmap`'s `spmd_axis_name` fails
-    inside another `shard_map`.
+    A custom batching rule shards the `vmap`'s axis along the mesh axis `stage`, so that
+    each device computes only its own stage. By default all devices would compute all
+    stages. `vmap`'s `spmd_axis_name` is no remedy, since it fails inside another
+    `shard_map`. `specs` has the `in_specs` and `out_specs`.
     """
     trees = []  # a VJP's tree holds a jaxpr, so it differs from trace to trace
 

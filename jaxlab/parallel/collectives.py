@@ -140,10 +140,12 @@ def _take_rows_per_batch_shard(table_vd: jax.Array, index_bt: jax.Array) -> jax.
 
 
 def broadcast_over_batch(table: jax.Array, shards: int, name: str) -> jax.Array:
-    """Adds a leading axis of batch shards to a table whose first axis is `name`.
+    """Broadcasts a lookup table to [shards, ...], one view for each shard of the batch.
 
-    No device holds more than before. The gradient of a lookup becomes a local scatter
-    and a separate sum, which avoids `mesh.lookup_aborts_partitioner`.
+    `name` is the logical name of the table's first axis. The new axis is sharded like
+    the batch, so no device holds more than before. The gradient of a lookup then
+    becomes a local scatter and a separate sum, which avoids the abort that
+    `mesh.lookup_aborts_partitioner` describes.
     """
     return constrain(jnp.broadcast_to(table, (shards, *table.shape)), "batch", name)
 

@@ -132,10 +132,11 @@ def _detect_job() -> clusters.Job:
 
 
 def _check_first_pod(index: int) -> None:
-    """Lets only the first pod of a Kubernetes job of unknown size train alone.
+    """Handles a Kubernetes job whose number of pods could not be found out.
 
-    A single pod thus starts without API permissions, and in a larger job all other pods
-    report what is missing.
+    The pod with `index` 0 trains alone, with a warning, so that a job of a single pod
+    starts without API permissions. Any other pod raises `UserError`, which reports what
+    the pods need in order to find each other.
     """
     hint = "see docs/sharding.md for how the pods of a job find each other"
     if index > 0:

@@ -43,7 +43,10 @@ def create_on_process_0(create: Callable[[], T]) -> T | None:
 
 
 def broadcast_bytes(data: bytes, source: int = 0) -> bytes:
-    """Returns the bytes of the process `source`; the others may pass any."""
+    """Returns, on every process, the `data` that the process `source` has passed.
+
+    The `data` of the other processes is ignored.
+    """
     if jax.process_count() == 1:
         return data
     from jax.experimental import multihost_utils

@@ -60,7 +60,11 @@ def arrange_devices(
 
 
 def _split_across_slices(sizes: Sequence[int], slices: int) -> list[int]:
-    """Returns how many slices each axis spans; earlier axes take all that they can."""
+    """Returns for each mesh axis the number of slices that it spans.
+
+    In the order of `sizes`, each axis takes the greatest common divisor of its size and
+    the remaining number of slices. For example, sizes (2, 8) on 4 slices give [2, 2].
+    """
     across = []
     for size in sizes:
         across.append(math.gcd(size, slices))

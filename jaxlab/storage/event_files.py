@@ -64,7 +64,12 @@ def roll_back_events(folder: AnyPath, last_step: int) -> None:
 
 
 def _replace_segment(path: BucketPath, last_step: int) -> None:
-    """Replaces a segment that has later steps by one that sorts at the same place."""
+    """Hides the summaries after `last_step` in one event file of a bucket.
+
+    Such a file, a segment, never changes. So it is replaced by a copy whose name ends
+    with `last_step` and sorts at the same place. Nothing happens if the segment's name
+    shows that it has no later step.
+    """
     stem, step = _SEGMENT.fullmatch(path.name).groups()  # pyright: ignore
     if step is None or int(step) > last_step:
         records = io.BytesIO(path.read_bytes())

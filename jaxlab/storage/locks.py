@@ -124,7 +124,11 @@ class _Lease:
         self._mutex = threading.Lock()
 
     def acquire(self, wait: bool) -> None:
-        """Takes the lease once it is free or expired; `wait` also for a live holder."""
+        """Takes the lease as soon as it is free or has expired.
+
+        If the holder renews the lease meanwhile, and so is alive, this raises
+        UserError. With `wait`, it keeps waiting instead.
+        """
         watched = None
         since = 0.0
         while True:
@@ -149,7 +153,11 @@ class _Lease:
                 time.sleep(self.seconds / 100)
 
     def check(self, renew: bool) -> None:
-        """Raises if the lease is lost; with `renew`, makes sure if that is in doubt."""
+        """Raises LockLostError if another process has taken over the lease.
+
+        With `renew`, a lease that has not been renewed for half of its duration is
+        renewed first, which shows whether this process still holds it.
+        """
         # The wall clock, unlike the monotonic one, runs on while a host is suspended.
         if renew and not 0 <= time.time() - self._renewed < self.seconds / 2:
             self.renew()

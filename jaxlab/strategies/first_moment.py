@@ -31,14 +31,21 @@ def omit(tx: optax.GradientTransformation) -> optax.GradientTransformation:
 
 
 def is_only_difference(stored: set[str], wanted: set[str]) -> bool:
-    """Returns whether of two states' leaves, only one's include a first moment."""
+    """Returns whether two states differ only in that one lacks Adam's first moment.
+
+    `stored` and `wanted` are the names of the two states' leaves.
+    """
     fewer, more = sorted((stored, wanted), key=len)
     moments = {name.replace("/nu/", "/mu/", 1) for name in fewer if "/nu/" in name}
     return fewer != more and fewer | moments == more
 
 
 def adapt_reader(read: Read, is_stored: bool) -> Read:
-    """Returns a reader that skips a stored first moment, or starts one at zero."""
+    """Wraps `read` for a checkpoint that differs from the state in Adam's first moment.
+
+    With `is_stored`, the checkpoint has the moment and the state does not, so the
+    moment is skipped. Otherwise only the state has it, and it starts at zero.
+    """
 
     def read_adapted(target: State, **options: Any) -> tuple[State, int] | None:
         if is_stored:

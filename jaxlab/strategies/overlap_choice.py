@@ -29,7 +29,10 @@ def list_modes(mesh: Mesh) -> list[str]:
 
 
 def list_aliases(mesh: Mesh) -> list[str]:
-    """Returns the values that name the same program on a mesh as a listed mode."""
+    """Returns the values of `parallel.overlap` that are equivalent to "ring" on a mesh.
+
+    `list_modes` omits these values. Which one it is depends on the platform.
+    """
     if mesh.shape["tensor"] == 1:
         return []
     return ["ring-regather" if mesh.devices.flat[0].platform == "tpu" else "ring-saved"]

@@ -41,7 +41,11 @@ def parse_layout(leaves: Iterable[str], replicas: int | None) -> Layout:
 
 
 def needs_conversion(stored: Layout, wanted: Layout) -> bool:
-    """Returns whether two strategies' states differ by more than a replica count."""
+    """Returns whether a stored state must be converted for another strategy.
+
+    That is so if their outer states differ, or if only one of the two has a replica
+    axis. A different number of replicas alone needs no conversion.
+    """
     one_is_stacked = (stored.replicas is None) != (wanted.replicas is None)
     return bool(stored.outer or wanted.outer) and (
         one_is_stacked or stored.outer != wanted.outer
@@ -49,9 +53,11 @@ def needs_conversion(stored: Layout, wanted: Layout) -> bool:
 
 
 def make_target(abstract: State, stored: Layout, wanted: Layout) -> State:
-    """Returns the shapes and shardings to read of a stored state: no outer state.
+    """Returns the shapes and shardings with which to read a stored state to convert it.
 
-    `abstract` has the layout `wanted`.
+    `abstract` is the state that the run needs, which has the layout `wanted`. The
+    result has the replica axis and the nesting of the layout `stored`. It omits the
+    outer state, which is not read.
     """
 
     def restack(x: jax.ShapeDtypeStruct) -> jax.ShapeDtypeStruct:
@@ -81,7 +87,18 @@ def _choose_replica_axes(sizes: Any, count: int) -> tuple[str, ...] | None:
 def convert_state(
     state: State, abstract: State, strategy: Strategy, stored: Layout, wanted: Layout
 ) -> State:
-    """Converts a state like `make_target`'s to a strategy's, which is `abstract`."""
+    """Converts a stored state to the state that `strategy` trains.
+
+    Stored replicas are averaged into one model. If the strategy has an outer state, a
+    new one is started from that model.
+
+    Args:
+        state: the stored state, as read with the result of `make_target`.
+        abstract: the shapes and shardings of the result.
+        strategy: the run's strategy.
+        stored: the layout of the stored state.
+        wanted: the layout of `abstract`.
+    """
 
     def convert(state: State) -> State:
         if stored.replicas:

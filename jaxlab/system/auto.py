@@ -114,7 +114,11 @@ class AutoFields:
     __signature__ = _InitSignature()
 
     def __new__(cls: type[T], *args: Any, **kwargs: Any) -> T:
-        """Wraps the constructors; `@dataclass` writes them after all class hooks."""
+        """Creates an instance, after wrapping each `__init__` to set the marks.
+
+        The wrapping cannot be done when a subclass is defined, because `@dataclass`
+        writes `__init__` only after all class hooks have run.
+        """
         for owner in cls.__mro__:
             init = vars(owner).get("__init__")
             if init and issubclass(owner, AutoFields) and not hasattr(init, _AUTO):
@@ -159,7 +163,13 @@ def _keep_marks(init: Callable[..., None]) -> Any:
 def _mark_copied_numbers(
     keywords: dict[str, Any], defaults: dict[str, Any]
 ) -> dict[str, Any]:
-    """Replaces the keyword `MARKS` by `auto` around the numbers that it covers."""
+    """Returns a constructor's keywords with `auto` around the copies of marked numbers.
+
+    The keyword `MARKS`, which is removed, has the marked numbers of the config that is
+    being copied. A number after it in `keywords` is marked if it equals its entry
+    there. If `MARKS` is absent and a keyword has a marked string, a parser is passing
+    on its flags' defaults, and the numbers that equal their `defaults` are marked.
+    """
     # A marked string shows that a parser passes on the defaults of its flags.
     has_defaults = any(_is_held(keywords.get(name)) for name in defaults)
     marks = defaults if has_defaults and MARKS not in keywords else {}

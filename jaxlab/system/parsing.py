@@ -94,7 +94,11 @@ def split_terminal_lines(text: str) -> list[str]:
 
 
 def find_decimal_mark(texts: Iterable[str]) -> str:
-    """Returns the decimal mark of the first number that leaves no doubt, or ""."""
+    """Returns the decimal mark, "." or ",", that the numbers in `texts` use.
+
+    The first unambiguous number decides: `0,25` does, but `1,234` does not. Returns ""
+    if there is no such number.
+    """
     for text in texts:
         numeral = re.search(NUMERAL, text.translate(_TO_ASCII))
         if numeral is None or _DOUBTFUL.fullmatch(numeral[0]):
@@ -168,7 +172,11 @@ def parse_quantity(text: str, decimal: str = "") -> Quantity:
 
 
 def _parse_fraction(numerator: str, denominator: str) -> float:
-    """Returns a count's fraction of its total; other pairs may be two results."""
+    """Returns the value of a fraction such as `9871/10000`: a count out of a total.
+
+    Both must be integers, and the count at most the total. Any other pair raises
+    ValueError, since it may be two separate results.
+    """
     count = parse_number(numerator, ".")
     total = parse_number(denominator, ".")
     if isinstance(count, int) and isinstance(total, int) and count <= total > 0:

@@ -98,7 +98,11 @@ class Replicas:
             raise TypeError(self._describe_misuse())
 
     def _read(self) -> Any:
-        """Returns the one number that a scalar stands for."""
+        """Returns the single number that this scalar has when it is read like a number.
+
+        That is the replicas' mean for a float, and their common value for an integer.
+        Raises TypeError if integers differ, or if some replicas are in other processes.
+        """
         self._check_scalar()
         # A collective that only the logging process starts would hang the job.
         if not self._is_in_this_process():
@@ -155,7 +159,11 @@ class Replicas:
 
 
 def _define_reader(function: Callable[..., Any], swap: bool = False) -> Any:
-    """Returns a method that applies a function to the numbers that scalars read as."""
+    """Returns a method of `Replicas` that applies `function` to plain numbers.
+
+    Each operand that is a `Replicas` is first replaced by the result of its `_read`.
+    `swap` reverses the operands, for a reflected operator such as `__radd__`.
+    """
 
     def method(*operands: Any) -> Any:
         values = [x._read() if isinstance(x, Replicas) else x for x in operands]

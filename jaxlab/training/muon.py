@@ -36,7 +36,13 @@ def build_optimizer(
 def list_matrices(
     model: Model, shapes: chex.ArrayTree, vocab: int, hidden_only: bool
 ) -> set[str]:
-    """Returns the names of the hidden matrices, or else of all but the experts'."""
+    """Returns the names of the weights that Muon treats as matrices.
+
+    With `hidden_only`, these are the hidden matrices, including the experts', but not
+    the embedding or the output head. Otherwise they are all weights of two dimensions,
+    which includes the embedding and the head, but not the experts' stacked matrices.
+    The leading axis of scanned layers does not count as a dimension.
+    """
     weights = jax.tree.leaves_with_path(shapes)
     all_axes: list[Any] = [()] * len(weights)
     if model.logical_axes is not None:

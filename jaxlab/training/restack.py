@@ -27,7 +27,12 @@ def rename_leaves(names: Iterable[str], layers: int, scan: bool) -> set[str]:
 
 
 def adapt_reader(read: Read, layers: int, has_replicas: bool) -> Read:
-    """Returns a reader of a state whose layers are stored in the other form."""
+    """Wraps `read` for a checkpoint whose `model.scan` differs from the run's.
+
+    The new reader reads the layers as they are stored, stacked or separate, and
+    converts them to the form of its target. `layers` is the number of layers, and
+    `has_replicas` is whether the state has a leading replica axis.
+    """
 
     def read_adapted(target: State, **options: Any) -> tuple[State, int] | None:
         def convert(function: Callable[..., Any], *states: State) -> State:
@@ -89,9 +94,10 @@ def _restack_shapes(layers: int, axis: int, weights: dict[str, Any]) -> dict[str
 def _restack_arrays(
     layers: int, axis: int, weights: dict[str, Any], target: dict[str, Any]
 ) -> dict[str, Any]:
-    """Returns weights in the form of `target`, and deletes their other arrays.
+    """Stacks or unstacks the layers of `weights`, so that they are like `target`.
 
-    One weight is converted at a time, so the state is never in memory twice.
+    `axis` is the position of the layer axis in a stacked array. One weight is converted
+    at a time, and its old arrays are deleted, so the state is never in memory twice.
     """
     keys = [f"layer_{i}" for i in range(layers)]
 

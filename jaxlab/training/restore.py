@@ -327,9 +327,11 @@ def _list_shapes(weights: chex.ArrayTree) -> dict[str, tuple[int, ...]]:
 def _read_run(
     program: Program, init: config.Init, select: Callable[..., Any], frozen: bool
 ) -> Any:
-    """Returns a part of another run's `RestoredWeights`, on this program's devices.
+    """Restores the weights of the run that `init` names, on this program's devices.
 
-    With its frozen weights it is sharded, and without them replicated.
+    Returns `select(restored)`, where `restored` is that run's `RestoredWeights`. With
+    `frozen`, that run's frozen weights are loaded too, and all weights are sharded.
+    Otherwise the weights are replicated.
     """
     run = program.run
     folder = saved_run.to_folder(init.path or "")
@@ -440,7 +442,12 @@ def restore_weights(
 
 
 def _match_strategy(run: config.Run, saved: dict[str, Any]) -> config.Run:
-    """Returns a run that has replicas only if the checkpoint has; see `warm_start`."""
+    """Returns the run with an optimizer whose state is laid out as in a checkpoint.
+
+    `saved` is the checkpoint's description. The optimizer gets replicas if the
+    checkpoint has a replica axis, and loses them if it has none. The config may differ
+    from the checkpoint in this respect after a warm start; see `warm_start`.
+    """
     if saved.get("replicas") is None:
         return dataclasses.replace(run, optimizer=get_inner(run.optimizer))
     if implements(run.optimizer, SupportsReplicas):

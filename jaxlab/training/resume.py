@@ -88,7 +88,12 @@ def load_resumed_config(run: config.Run) -> config.Run | None:
 
 
 def pin_recipe(run: config.Run) -> config.Run:
-    """Keeps what a run of jaxlab 0.6 or earlier began with, where today's differs."""
+    """Lets a run of jaxlab 0.6 or earlier resume with its original training recipe.
+
+    If today's recipe would train the run differently, the run gets `recipe` 1, and
+    loses the model overrides that its release ignored. A model also keeps its stored
+    `unweighted_top1`. A new run is returned unchanged.
+    """
     previous = load_resumed_config(run)
     if previous is None:
         return run
@@ -127,7 +132,11 @@ def describe_old_recipe(run: config.Run) -> Iterator[str]:
 
 
 def pin_evaluation(run: config.Run) -> config.Run:
-    """Keeps the held-out batches by which a stored run has ranked its checkpoints."""
+    """Lets a resumed run keep its older `evaluate.version`.
+
+    The run then evaluates on the same held-out batches by which it has ranked its
+    checkpoints so far.
+    """
     previous = load_resumed_config(run)
     if previous is None or previous.evaluate.version >= run.evaluate.version:
         return run
@@ -136,7 +145,10 @@ def pin_evaluation(run: config.Run) -> config.Run:
 
 
 def pin_order(run: config.Run) -> config.Run:
-    """Keeps the split and the batches that a run of jaxlab 0.7 or earlier has had."""
+    """Lets a run of jaxlab 0.7 or earlier resume with `data.order_version` 1.
+
+    The run thus keeps its split into training and held-out data, and its batches.
+    """
     previous = load_resumed_config(run)
     if previous is None or previous.data.order_version != 1:
         return run
@@ -162,7 +174,10 @@ def _has_shared_sequences(tokens: data.Tokens, length: int) -> bool:
 
 
 def pin_optimizer(run: config.Run) -> config.Run:
-    """Keeps Muon off the stacked layers if the folder's checkpoint trained that way."""
+    """Turns `muon_per_layer` off if the run's checkpoint was trained without it.
+
+    Such a run trained its stacked layers with Adam instead of Muon, and continues so.
+    """
     inner = get_inner(run.optimizer)
     may_be_stacked = is_muon(inner) and getattr(run.model, "scan", True)
     saved = stored_description(run.out) if may_be_stacked else {}
@@ -173,7 +188,10 @@ def pin_optimizer(run: config.Run) -> config.Run:
 
 
 def pin_smoothing(run: config.Run) -> config.Run:
-    """Keeps gossip's `momentum` and `direct` if a run began with 0.7's defaults."""
+    """Lets a gossip run that began with the defaults of jaxlab 0.7 resume with them.
+
+    This concerns `momentum` and `direct`, and only if the config leaves both unset.
+    """
     gossip = run.optimizer
     if not isinstance(gossip, config.Gossip) or gossip.inner_steps != 1:
         return run
@@ -190,7 +208,12 @@ def pin_smoothing(run: config.Run) -> config.Run:
 
 
 def pin_exchange(run: config.Run) -> config.Run:
-    """Keeps the rounds of an island's folder or group, unless a method is named."""
+    """Makes an island exchange in rounds if it did so before, or if its peers do.
+
+    This applies only to an island that streams by default, because its config names no
+    method of exchange. If the run folder's stored config used rounds, its settings for
+    the rounds are taken over. Otherwise `joins_rounds` decides.
+    """
     island = run.island
     if island is None or not (island.is_streaming and is_auto(island, "exchange")):
         return run
@@ -203,7 +226,11 @@ def pin_exchange(run: config.Run) -> config.Run:
 
 
 def joins_rounds(run: config.Run) -> bool:
-    """Returns whether a new island that names no method has live peers in rounds."""
+    """Returns whether a new island should exchange in rounds because its peers do.
+
+    That is so if the run folder has no island's config yet, the config names no method
+    of exchange, and a live peer uses rounds.
+    """
     if run.island is None:
         return False
     previous = load_previous_config(run)

@@ -156,7 +156,13 @@ def resolve_run_init(run: config.Run) -> config.Run:
 
 
 def _choose_tokenizer(spec: str, base_spec: str, folder: AnyPath) -> str:
-    """Returns the tokenizer to use, and rejects one whose ids cannot be the base's."""
+    """Returns the tokenizer for a run that starts from the run in `folder`.
+
+    `spec` is the new run's `data.tokenizer`, and `base_spec` the earlier run's. The
+    result is the earlier run's tokenizer.json if `spec` is "init" or the same "bpe:N",
+    and otherwise `spec`. Raises ConfigError for another "bpe:N", and for "bytes" if the
+    earlier run did not use bytes, since the token ids could not match.
+    """
     stored = folder / "tokenizer.json"
     trains = spec.startswith("bpe:")
     if spec == "init" or (trains and spec == base_spec):

@@ -43,7 +43,14 @@ def _find_unused_model_settings(model: config.GPT) -> Iterator[str]:
 
 
 def _report(section: object, prefix: str, names: str, needs: str) -> Iterator[str]:
-    """Yields a message for each of these fields that does not have its default."""
+    """Yields a "has no effect" message for each field that differs from its default.
+
+    Args:
+        section: the config dataclass that has the fields.
+        prefix: the text before a field's name in the message.
+        names: the fields to check, separated by spaces.
+        needs: the setting without which these fields have no effect.
+    """
     assert dataclasses.is_dataclass(section)
     defaults = {field.name: field.default for field in dataclasses.fields(section)}
     for name in names.split():

@@ -220,9 +220,11 @@ def _is_normalized(turn: Any) -> bool:
 
 
 def _is_padded(turn: Any) -> bool:
-    """Returns whether Arrow gave a message the fields of all the others, as nulls.
+    """Returns whether a message shows that Arrow padded its conversation with nulls.
 
-    Its tool calls' arguments are then padded too.
+    Arrow gives every message the fields of all other messages, and sets the missing
+    ones to null. The sign of this is a null `tool_calls` in a message that is not the
+    assistant's. The arguments of the conversation's tool calls are then padded too.
     """
     has_null = isinstance(turn, dict) and turn.get("tool_calls", ()) is None
     return has_null and turn.get("role") != "assistant"
@@ -374,9 +376,11 @@ def _get_part_type(part: Mapping[str, Any]) -> str:
 
 
 def _are_parts(content: Any, strict: bool) -> bool:
-    """Returns whether content is a list of parts, and not data to write as JSON.
+    """Returns whether a message's content is a list of parts, such as text and images.
 
-    With `strict`, data is expected, and only well-known types of parts count.
+    Any other content is data, which the caller writes as JSON. The caller sets `strict`
+    where data is likely, as in a tool's result. Every item must then have a `type` that
+    names text or an image. Without `strict`, strings and parts of any type count.
     """
     if not isinstance(content, list):
         return False

@@ -70,11 +70,15 @@ def infer_markup(
 def join_preformatted(
     prompt: str, response: str, markup: Markup
 ) -> Conversation | None:
-    """Returns the document of a formatted pair; None if it needs the template.
+    """Joins a prompt and a response that already have the chat template's markup.
 
-    A pair is formatted if it begins as the template does, and its prompt has the end of
-    a user's turn. A question that only quotes the template's tokens is not. The loss
-    covers the response and its end token, or nothing if the response is empty.
+    Returns None if the pair lacks the markup, so that the template must still be
+    applied. A pair has the markup if it begins as the template does, and its prompt has
+    the end of a user's turn. A question that only quotes the template's tokens does not
+    qualify.
+
+    The document's loss covers the response and its end token, or nothing if the
+    response is empty.
     """
     prompt = prompt.lstrip()
     if not prompt.startswith(markup.openings):

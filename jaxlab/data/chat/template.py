@@ -183,10 +183,16 @@ class Template:
     def _find_turn_end(
         self, message: Message, rendered: str, start: int, after: str
     ) -> int:
-        """Returns the end of the turn at `start`; `after` is the rendering through it.
+        """Returns the offset in `rendered` at which an assistant's turn ends.
 
         Some templates drop the reasoning of earlier turns. Such a turn is not what the
-        assistant generated, so it gets an empty span.
+        assistant generated, so the result is `start`, which gives it an empty span.
+
+        Args:
+            message: the assistant's message.
+            rendered: the rendering of the whole conversation.
+            start: the offset in `rendered` at which the turn begins.
+            after: the rendering of the conversation up to and including `message`.
         """
         for end in (after, after.rstrip()):
             if rendered.startswith(end):

@@ -75,7 +75,10 @@ class Renderer:
     def render_documents(
         self, messages: Messages, notes: list[str]
     ) -> list[Conversation]:
-        """Returns documents in whose loss each response is once, unless it is noted.
+        """Renders a conversation as documents with loss masks.
+
+        Each response is in the loss of exactly one document, unless a line in `notes`
+        reports that the response was dropped or is only context.
 
         Args:
             messages: the result of `parse_conversation`.
@@ -344,7 +347,14 @@ class _Dialog:
     def _accept_turn(
         self, index: int, whole: Conversation, notes: list[str]
     ) -> _Turn | None:
-        """Returns a response's rendering if it goes into the loss; notes its fate."""
+        """Returns the rendering of the response at `index`, if it goes into the loss.
+
+        Returns None if the response is only context, if the response or its prompt is
+        empty, if the template raises an error, or if the template omits the response or
+        a message that the response answers. In every case, `notes` receives a line that
+        says what became of the response. `whole` is the rendering of the entire
+        conversation.
+        """
         message = self._messages[index]
         fields = [x for x in _TEXT_FIELDS if not is_blank(message.get(x))]
         if message.get("weight") == 0 or not fields:
@@ -412,13 +422,13 @@ class _Dialog:
         return _Turn(after, blocks or ((start, len(after)),))
 
     def _find_lost(self, index: int, count: int, text: str, region: str) -> list[str]:
-        """Returns the fields of a message that did not reach a rendering.
+        """Returns the fields of a message that the chat template has failed to render.
 
         Args:
-            index: the message.
-            count: the number of rendered messages.
-            text: their rendering.
-            region: the part of it in which the message belongs.
+            index: the message's index in the conversation.
+            count: the number of messages, from the first, that were rendered.
+            text: the rendering of those messages.
+            region: the part of `text` in which the message should appear.
         """
         message = self._messages[index]
         lost = []
@@ -452,7 +462,13 @@ class _Dialog:
             return True
 
     def _find_lost_question(self, index: int, turn: _Turn) -> str | None:
-        """Returns the role of a lost message between a response and the one before."""
+        """Returns the role of a message that the template omits before a response.
+
+        The messages between the response at `index` and the previous response are
+        checked, except for system and developer messages. `turn` is the rendering up to
+        the response at `index`. Returns None if `turn` has the content of all those
+        messages.
+        """
         for earlier in reversed(range(index)):
             role = self._messages[earlier]["role"]
             if role == "assistant":
@@ -529,10 +545,14 @@ def _has_words(text: str, region: str) -> bool:
 
 
 def _find_in_document(turn: _Turn, document: str, eos: str) -> Spans:
-    """Returns a response's spans in a longer rendering; () if it is rewritten there.
+    """Locates a response in `document`, the rendering of a longer conversation.
 
-    Two differences are tolerated: the EOS that some templates add after the last
-    message's own end token, and an empty reasoning block that only the last one has.
+    `turn` is the rendering in which that response is the last message. If `document`
+    begins with the same text, the result is the response's spans in `document`. If the
+    template has rewritten that text, the result is ().
+
+    Two differences are tolerated. Some templates add `eos` after the last message's own
+    end token, and some give only the last message an empty reasoning block.
     """
     *spans, (start, stop) = turn.spans
     text = turn.text[:stop]

@@ -159,8 +159,10 @@ class CacheEntry:
     def fill(self, workers: Workers, keep_outdated: bool = False) -> storage.AnyPath:
         """Returns the folder of token files, after writing it if necessary.
 
-        A release may have read the same records differently. Another folder is then
-        written beside its folder, unless a run of 0.2 needs that (`keep_outdated`).
+        The cached folder may come from an earlier release that read the same records
+        differently. A new folder is then written beside the outdated one. With
+        `keep_outdated`, a folder of jaxlab 0.2 is used as it is, since a run that began
+        with it needs the same tokens.
         """
         key = self._key
         folder = self.folder

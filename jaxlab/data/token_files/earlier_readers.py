@@ -23,7 +23,9 @@ def reading_key(
 ) -> dict[str, Any]:
     """Returns the entries of a token cache's key that depend on how files are read.
 
-    If an earlier release chose the same files, the entries equal that release's.
+    If an earlier release read the same files into the same splits, the entries equal
+    those in that release's key, so that its cached token files are still found. The
+    arguments are those of `prepare`.
     """
     key: dict[str, Any] = {"reading": 2} if differs_from_v1_reader(corpus) else {}
     if corpus not in corpora.BUILTIN_CORPORA:

@@ -235,7 +235,12 @@ def _find_conflict(tokens: Tokens, tokenizer: Tokenizer) -> str | None:
 def _list_unused(
     options: _Options, names: Sequence[str], applied: dict[str, Any]
 ) -> list[str]:
-    """Returns a note for each option that is set, but comes too late to apply."""
+    """Returns a note for each option that has no effect on an already tokenized corpus.
+
+    Only the options in `names` are checked. An option gets no note if it has its
+    default, or the value in `applied`, which holds the options with which the corpus
+    was tokenized.
+    """
     values = {name: getattr(options, name) for name in names}
     return [
         f"--data.{name.replace('_', '-')} has no effect on a tokenized corpus"

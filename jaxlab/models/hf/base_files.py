@@ -73,7 +73,13 @@ def copy_files(source: AnyPath, target: Path, patterns: Iterable[str]) -> None:
 
 
 def copy_tokenizer_files(source: AnyPath, target: Path, tokenizer: Tokenizer) -> None:
-    """Copies the files that agree with `tokenizer`, which is saved in `target`."""
+    """Copies those of `source`'s tokenizer files that still describe `tokenizer`.
+
+    `tokenizer` must already be saved in `target`. The `VOCABULARY` files are copied if
+    both folders' tokenizer.json have the same model. The other tokenizer files are
+    copied only if the tokenizer in `source` also has the fingerprint, chat template and
+    special tokens of `tokenizer`.
+    """
     vocabulary = read_json_object(target / "tokenizer.json")["model"]
     if read_optional_json(source / "tokenizer.json").get("model") == vocabulary:
         copy_files(source, target, VOCABULARY)

@@ -109,7 +109,11 @@ def read_base(
 
 
 def find_origin(base: BaseModel) -> BaseModel:
-    """Follows a base that is a jaxlab run to the model that its chain began with."""
+    """Returns the original model behind a base that may itself be a jaxlab run.
+
+    If `base` is a run, this continues with the base that the run has recorded, and so
+    on, until it reaches a model that is no run or has no record.
+    """
     visited = set()
     while base.path and base.path not in visited and not is_checkpoint(base.path):
         visited.add(base.path)

@@ -153,7 +153,12 @@ def _read_tensors(folder: AnyPath) -> dict[str, _Parts]:
 
 
 def _resolve_base_layer(name: str, parts: _Parts, base: str) -> None:
-    """Drops peft's copy of a base weight, unless it differs, as after a resize."""
+    """Removes the entry "base" from an adapter's `parts` of the weight `name`.
+
+    That entry is the copy of the base model's weight that peft may store in an adapter.
+    If the copy differs from the weight in the checkpoint `base`, as after the
+    vocabulary was resized, it is kept as the entry "full", which replaces the weight.
+    """
     if (values := parts.pop("base", None)) is None:
         return
     original = open_tensors(hub.resolve(base, files=hub.WEIGHTS).folder).get(name)
@@ -162,7 +167,12 @@ def _resolve_base_layer(name: str, parts: _Parts, base: str) -> None:
 
 
 def _drop_tied_head(spec: str, stored: dict[str, _Parts]) -> None:
-    """Drops the head's tensors, after checking that the head stays the embedding."""
+    """Removes the output head's tensors from an adapter whose base has tied embeddings.
+
+    In such a base, the head and the embedding are one matrix. Raises `UserError` if the
+    adapter changes the two differently. `stored` has the adapter's tensors by weight,
+    and `spec` names the adapter in the error.
+    """
     embedding = stored.get(EMBEDDING, {})
     head = stored.pop(HEAD, {})
     is_copy = all(np.array_equal(x, embedding.get(k, ())) for k, x in head.items())

@@ -27,11 +27,15 @@ def read_token_rows(checkpoint: str, name: str, ids: Sequence[int]) -> np.ndarra
 
 
 def find_untrained_tokens(checkpoint: str, ids: Iterable[int]) -> list[int]:
-    """Returns those of the tokens that the output head cannot single out.
+    """Returns the tokens among `ids` that the checkpoint has not learned to predict.
 
-    Tokens that are never a target all get the same gradient, so their rows end up
-    nearly equal. The row of an added token is missing, zero or the mean. Only a sample
-    of the head is read, and each token's neighbors, since reserved ids are adjacent.
+    Tokens that are never a target all get the same gradient, so their rows in the
+    output head end up nearly equal. The row of a token that was added after training is
+    missing, zero or the mean row. A token therefore counts as untrained if it has no
+    row, or if its row is close to zero, to the mean, or to the row of a nearby id.
+
+    Only a sample of the head is read, along with the rows around each token. Nearby ids
+    suffice, since reserved ids are adjacent.
     """
     head = _open_table(checkpoint, EMBEDDING if load_config(checkpoint).tied else HEAD)
     rows = range(head.shape[0])

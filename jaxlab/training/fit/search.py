@@ -44,10 +44,12 @@ class Fit(NamedTuple):
 
 
 def keep_choice(run: config.Run, previous: config.Run, on_cpu: bool) -> config.Run:
-    """Gives a run that resumes the settings that were chosen for `previous`.
+    """Gives a resumed run the automatic settings that were chosen at its last start.
 
-    Checkpoints record the dtype, so that is final. For a smaller device or mesh,
-    micro-batches may still shrink, and rematerialization may grow.
+    `previous` is the config of that start. Only settings that the user has left open
+    are changed. Checkpoints record the dtype, so the dtype is final. For a smaller
+    device or mesh, micro-batches may still shrink, and rematerialization may grow. With
+    `on_cpu`, the number of micro-batches is not taken over.
     """
     model = run.model
     before = previous.model
@@ -90,7 +92,12 @@ def list_candidates(run: config.Run, mesh: Mesh) -> Iterator[config.Run]:
 
 
 def _list_accumulations(preferred: int, sequences: int) -> list[int]:
-    """Lists divisors of a device's batch from `preferred` on, which about double."""
+    """Lists the numbers of micro-batches to try for a device's batch of `sequences`.
+
+    They are divisors of `sequences`, from `preferred` upwards, and each is at least
+    twice the one before. The last is always `sequences` itself. For example,
+    `preferred` 1 and 12 sequences give [1, 2, 4, 12].
+    """
     counts: list[int] = []
     for n in range(preferred, sequences):
         if sequences % n == 0 and (not counts or n >= 2 * counts[-1]):
@@ -104,7 +111,11 @@ def _with_model(run: config.Run, **fields: Any) -> config.Run:
 
 
 def _with_accumulate(run: config.Run, count: int) -> config.Run:
-    """Sets the micro-batches; an evaluation, which counts them, keeps its size."""
+    """Returns the run with `count` micro-batches per step, marked as automatic.
+
+    `evaluate.batches` counts micro-batches, so it is scaled too. An evaluation then
+    still covers as many sequences.
+    """
     if count == run.grad_accum_steps:
         return run
     batches = math.ceil(run.evaluate.batches * count / run.grad_accum_steps)
@@ -147,7 +158,10 @@ def fit_program(
 
 
 def _is_too_large(candidate: config.Run, last: Fit) -> bool:
-    """Returns whether a failed attempt rules a candidate out, without compiling it."""
+    """Returns whether a candidate surely exceeds the memory, without compiling it.
+
+    `last` is the previous candidate, which was measured and did not fit.
+    """
     before = last.program.run
     (state, temporary, _) = last.footprint
     remats = {getattr(x.model, "remat", None) for x in (before, candidate)}

@@ -66,10 +66,12 @@ def find_tokenizer(adapter: str) -> str | None:
 
 
 def continue_lora_run(run: config.Run) -> config.Run:
-    """Continues the adapters of the run at `init.path`, if both runs use LoRA.
+    """Makes a LoRA run continue the adapters of the LoRA run at its `init.path`.
 
-    `run` is from `resolve_run_init`. It is returned as it is if that run's adapters
-    must be merged into the frozen weights instead.
+    `run` is from `resolve_run_init`. In the result, `init.path` is the earlier run's
+    base model, and `init.adapter` is the earlier run. `run` is returned unchanged if
+    either run does not use LoRA, or if the earlier run's adapters must be merged into
+    the frozen weights instead.
     """
     folder = saved_run.to_folder(run.init.path or "")
     source = saved_run.load_config(folder)
@@ -166,7 +168,11 @@ def _plan_contents(run: config.Run) -> Contents:
 
 
 def _list_layers(name: str, layers: int) -> dict[str, tuple[int, ...]]:
-    """Maps the unscanned names of a weight's parts to their index in it."""
+    """Maps the per-layer names of a scanned weight to their indices in that weight.
+
+    For example, `layers/mlp/up/kernel` gives `{"layer_0/mlp/up/kernel": (0,), ...}`. A
+    weight outside the stacked layers gives its own name, with the empty index.
+    """
     first, _, rest = name.partition("/")
     if first != "layers":
         return {name: ()}
@@ -210,7 +216,11 @@ def fit_to_adapter(run: config.Run) -> config.Run:
 
 
 def keep_settings(run: config.Run, previous: config.Run) -> config.Run:
-    """Sets what `fit_to_adapter` has set for the run that is being resumed."""
+    """Copies the settings that `fit_to_adapter` chose from a resumed run's last config.
+
+    These are `lora.target_modules`, `trainable` and `trainable_tokens`. Each is taken
+    from `previous` only if it is unset in `run`.
+    """
     if run.lora.target_modules is None:
         pattern = previous.lora.target_modules
         settings = dataclasses.replace(run.lora, target_modules=pattern)
@@ -241,7 +251,13 @@ def _extend_settings(run: config.Run, adapter: Contents) -> config.Run:
 def _make_pattern(
     names: Collection[str], model: config.GPT, all_layers: bool = False
 ) -> str | None:
-    """Returns a pattern for these weights, but for no single layer if it is scanned."""
+    """Returns a regular expression that matches these weights, or None if it is empty.
+
+    `names` are those of an unscanned model. A weight that is listed for every layer, or
+    with `all_layers` for any layer, is matched in all layers. One that is listed for
+    only some layers is omitted if the model is scanned, since a scanned model's layers
+    share one name.
+    """
     parts = set()
     for name in names:
         kind = re.sub(r"^layer_\d+/", "", name)

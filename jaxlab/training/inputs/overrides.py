@@ -48,7 +48,11 @@ def list_overridden(run: config.Run) -> set[str]:
 
 
 def _list_ignored(run: config.Run, requested: config.GPT) -> Iterator[str]:
-    """Yields the adjustable fields that `requested` sets, and the run's model lacks."""
+    """Yields the adjustable fields whose value in `requested` the run will not use.
+
+    A field is not reported if it has its default or the base model's value, or if it is
+    among the run's overrides.
+    """
     assert isinstance(run.model, config.GPT)
     # A stored config has the resolved values.
     harmless = config.GPT(), run.model, run.model.resolved(vocab=0)

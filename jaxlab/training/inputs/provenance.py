@@ -105,7 +105,12 @@ def write_provenance(out: str, inputs: Provenance) -> None:
 
 
 def pin_inputs(run: config.Run, before: Provenance | None) -> config.Run:
-    """Keeps the base model's revision and the batches that the folder's run has had."""
+    """Keeps a resumed run on the base model and the batches that it has had so far.
+
+    `before` has the inputs that the run folder has recorded, or is None for a new run.
+    If the base model has the same name, the run keeps its recorded revision and any
+    adapter. A run that began by splitting overlong conversations keeps splitting them.
+    """
     if before is None:
         return run
     is_same_base = before.base.name == name_base(run.init)
@@ -122,7 +127,11 @@ def pin_inputs(run: config.Run, before: Provenance | None) -> config.Run:
 
 
 def _pin_adapter(run: config.Run, previous: config.Run) -> config.Run:
-    """Takes the base, tokenizer and overrides that the adapter had; it may be gone."""
+    """Gives a resumed run the settings that it first derived from its adapter.
+
+    These are the base model, the tokenizer and the model overrides. They are taken from
+    `previous`, the stored config, since the adapter may no longer exist.
+    """
     options = run.data
     if options.tokenizer == "init" or options.tokenizer.startswith("bpe:"):
         spec = previous.data.tokenizer

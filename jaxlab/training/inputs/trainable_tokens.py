@@ -45,7 +45,12 @@ def choose_trainable_tokens(
 
 
 def _is_open(run: config.Run, resumes: bool) -> bool:
-    """Returns whether `trainable_tokens` is unset, or has only been inherited."""
+    """Returns whether jaxlab may choose `trainable_tokens`, as the user has not set it.
+
+    That is so if the field is None, or if its tokens were only taken over from
+    `init.adapter`. A run with an adapter that `resumes` is assumed to have taken them
+    over.
+    """
     if run.trainable_tokens is None:
         return True
     if run.init.adapter is None or not run.trainable_tokens:

@@ -118,7 +118,11 @@ def _score_mixture(
 
 
 def _name_corpus_loss(corpus: str, taken: Container[str]) -> str:
-    """Returns a new tag with a corpus's last name, without the secrets of a URL."""
+    """Returns the metric tag for the loss of one corpus of a mixture.
+
+    The tag is `eval/loss/NAME`, where NAME is the last component of the corpus's path,
+    without the secrets of a URL. If that tag is `taken`, -2, -3 and so on is appended.
+    """
     path = redact_urls(corpus).rstrip("/")
     tag = f"eval/loss/{path.rpartition('/')[2]}"
     numbered = (f"{tag}-{number}" for number in itertools.count(2))

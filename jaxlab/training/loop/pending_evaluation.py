@@ -16,7 +16,11 @@ FILENAME = "evaluating"
 
 @contextlib.contextmanager
 def record_pending(out: str, step: int) -> Iterator[None]:
-    """Leaves the step in a file of the run folder, unless the block completes."""
+    """Records in the run folder `out` that the evaluation of `step` is in progress.
+
+    The record is removed when the block completes. It stays if the block raises or the
+    process dies, and `take_pending` then finds it.
+    """
     path = storage.as_path(out) / FILENAME
     if jax.process_index() == 0:
         with contextlib.suppress(OSError):  # the save that follows reports a full disk
@@ -28,7 +32,11 @@ def record_pending(out: str, step: int) -> Iterator[None]:
 
 
 def take_pending(out: str, step: int) -> bool:
-    """Removes the record; returns on every process whether it was of this step."""
+    """Returns whether the evaluation of `step` was interrupted, and removes the record.
+
+    The record is the one that `record_pending` wrote. All processes must call this
+    together, and get the same result.
+    """
     path = storage.as_path(out) / FILENAME
 
     def take() -> bool:

@@ -212,7 +212,11 @@ def _load_inputs(
 def _derive_steps(
     run: config.Run, tokens: data.Tokens
 ) -> tuple[config.Run, int | None]:
-    """Sets `steps` from `epochs`, if given; also returns the sequences in those."""
+    """Returns the run with `steps` derived from `epochs`, and the epochs' sequences.
+
+    The second result is the total number of sequences in all epochs. If `epochs` is not
+    set, the run is unchanged and the total is None.
+    """
     if run.epochs is None:
         return run, None
     total = data.count_sequences(tokens, run.seq_len, run.data.overlong, run.epochs)

@@ -84,7 +84,13 @@ class SnapshotSchedule:
         return self._steps >= self._check_after
 
     def agree(self, is_writing: bool, background_cost: float = 0.0) -> bool:
-        """Returns whether to take a snapshot now, and plans the next comparison."""
+        """Returns whether to take a snapshot now, the same on all processes.
+
+        All processes must call it together, when `count_step` returns True. It also
+        sets the number of steps until the next call. No snapshot is taken while any
+        process `is_writing` an earlier one. `background_cost`, in seconds, is added to
+        `cost` when the interval is computed.
+        """
         now = self._clock()
         age, step_time, cost, is_busy = _max_over_processes(
             now - self._saved_at,
