@@ -175,7 +175,10 @@ def local_workspace(folder: AnyPath) -> Iterator[Path]:
 
 
 def vacate(folder: AnyPath) -> None:
-    """Makes sure that a save overwrites nothing; raises FileExistsError if it would."""
+    """Makes sure that a save overwrites nothing; raises FileExistsError if it would.
+
+    In a bucket, it deletes the files of a save that an earlier release left unfinished.
+    """
     if isinstance(folder, Path):
         names = list_names(folder)
     else:

@@ -6,6 +6,8 @@ stage. Groups of 2^k replicas take k stages (a butterfly).
 
 Rows are sampled without replacement and reshuffled after each pass. A fixed order
 resonates with the momentum and diverges (see tests/optim/test_pairing.py, 16 replicas).
+
+Shape suffixes: r rows, s stages, n replicas.
 """
 
 import functools

@@ -80,6 +80,7 @@ class Gpu(NamedTuple):
 
 
 def _call(name: str, *args: object) -> Any:
+    """Calls a function of NVML; returns None if it fails or is not supported."""
     with contextlib.suppress(pynvml.NVMLError):
         return getattr(pynvml, name)(*args)
     return None

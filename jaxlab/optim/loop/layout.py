@@ -70,7 +70,7 @@ def get_spec(x: Any) -> tuple[Any, ...]:
 
 
 def get_host_memory(x: Any) -> str | None:
-    """Returns the kind of memory of an array that was offloaded to the host."""
+    """Returns "pinned_host" for an array that is offloaded to the host; else None."""
     kind = getattr(getattr(x, "sharding", None), "memory_kind", None)
     return kind if kind == "pinned_host" else None
 

@@ -142,7 +142,7 @@ def map_shards(
 
 
 def call_replica(step: FlatStep, arrays: Sequence[Any], layout: Layout) -> Any:
-    """Calls the step with this replica's keys."""
+    """Traces and checks the step, and evaluates it with this replica's PRNG keys."""
     inputs = []
     for x, role in zip(arrays, step.roles, strict=True):
         if role == Role.KEY:

@@ -60,9 +60,11 @@ def load_scripts(workspace: Workspace) -> dict[str, str]:
 def record_script(
     workspace: Workspace, name: str, code: str, is_replay: bool = False
 ) -> Ref:
-    """Stores a script if two runs of it agree; empty `code` withdraws it.
+    """Stores a deterministic script, and returns a reference to its file.
 
-    A replay runs it once, since the recorded study has compared two runs.
+    The script is executed twice, and both outputs must be equal. A replay skips the
+    second execution, since the original study made this check. Empty `code` withdraws
+    the script.
     """
     if not _NAME.fullmatch(name):
         raise ToolError(f"script {name!r}: a name has letters, digits, _ and - only")

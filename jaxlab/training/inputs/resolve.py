@@ -48,7 +48,8 @@ def resolve_init(run: config.Run) -> config.Run:
         run = _resolve_with_adapter(run, previous)
     else:
         run = _resolve_base(run)
-        # A run that began with the other's adapters merged keeps those frozen weights.
+        # Continue the adapters of the run at `init.path`, unless this run has already
+        # begun with those adapters merged into its frozen weights.
         if is_run and (previous is None or previous.init.adapter is not None):
             run = adapters.continue_lora_run(run)
     if previous is not None:

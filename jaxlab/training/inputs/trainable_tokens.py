@@ -68,7 +68,10 @@ def _has_frozen_head(run: config.Run, vocab: int) -> bool:
 
 
 def _list_special_tokens(tokens: data.Tokens) -> list[int]:
-    """Returns the special tokens that occur near the start of any training corpus."""
+    """Returns the special tokens that occur near the start of any training corpus.
+
+    A token is special if it decodes to no text.
+    """
     corpora = [tokens, *(other.tokens for other in tokens.mix)]
     ids = np.unique(np.concatenate([x.train[:_SAMPLE_TOKENS] for x in corpora]))
     # Twice, since some decoders drop a leading space.
@@ -78,6 +81,7 @@ def _list_special_tokens(tokens: data.Tokens) -> list[int]:
 def _find_untrained(init: config.Init, ids: list[int]) -> list[int]:
     if not saved_run.is_run(init.path):
         return init.find_untrained_tokens(ids)
-    # Inspecting a run's head would take a second restore. Only its EOS is surely known.
+    # Inspecting a run's head would take a second restore. So assume that the run has
+    # trained no special token but EOS, which ends every document.
     base = data.load_tokenizer(saved_run.to_folder(init.path or ""))
     return [token for token in ids if token != base.eos]

@@ -100,7 +100,11 @@ def find_awaited(
     activities: Mapping[int, Activity],
     in_phase: Collection[int] = (),
 ) -> Awaited:
-    """Finds the ranks that are furthest from the next collective.
+    """Returns the ranks that the others probably wait for, and their activity.
+
+    These are the ranks with the lowest `Activity`. If that activity does not tell which
+    of them are merely waiting, two rules narrow them down. Ranks that are `in_phase`
+    are preferred, and a majority that shares one stack is taken to be waiting.
 
     Args:
         reports: the stacks of at least one rank.
