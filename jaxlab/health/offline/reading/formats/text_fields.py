@@ -55,9 +55,9 @@ MIN_LOSS_PRESENCE = 0.05
 low, since a loss may be omitted if it is NaN, or be logged rarely."""
 FULL_PRESENCE = 0.9
 """A field this frequent beats a rarer one with a more usual name."""
-LOSS_WEIGHT = 4
+LOSS_WEIGHT = 4.0
 """Multiplies a counter's score if its lines have a loss, the best sign of training."""
-DURATION_WEIGHT = 2
+DURATION_WEIGHT = 2.0
 """Multiplies the score if the lines have a duration, which other work prints too."""
 LAST_RESORT = 0.1
 """The weight of a counter that should lose to nearly any other."""
@@ -292,9 +292,9 @@ def _score_counter(
     has_duration = bool(layout.keys() & {"seconds", "either", "rate"})
     is_unnamed = is_epoch or counter in _UNNAMED
     if not has_loss and (counter == KERAS or (is_unnamed and not has_duration)):
-        return 0  # it may count anything, such as the files of a download
+        return 0.0  # it may count anything, such as the files of a download
 
-    weight = LOSS_WEIGHT if has_loss else 1
+    weight = LOSS_WEIGHT if has_loss else 1.0
     if has_duration and counter != BAR:
         weight *= DURATION_WEIGHT
     if is_epoch and any(float(values[counter][i]) % 1 for i in indices):
