@@ -281,6 +281,25 @@ def test_logging_can_be_configured_during_a_save(tmp_path, monkeypatch):
     assert logging.root.handlers == [handler]
 
 
+@pytest.mark.slow
+def test_resuming_in_a_new_process_leaves_logging_unconfigured(tmp_path):
+    """The restore is the first to import orbax, which logs while it is imported."""
+    from jaxlab import checkpoint
+
+    with checkpoint.open_checkpoints(tmp_path) as manager:
+        checkpoint.save(manager, 1, {"x": 1})
+    program = """
+import logging, sys
+from jaxlab.checkpoint import resume
+state, step, _ = resume(sys.argv[1], {"x": 0})
+assert (state, step) == ({"x": 1}, 1)
+assert not logging.root.handlers, logging.root.handlers
+"""
+    command = [sys.executable, "-c", program, tmp_path]
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+    assert result.returncode == 0, result.stderr
+
+
 def main():
     names = list(CASES)
     if importlib.util.find_spec("jax_cuda13_plugin") is None:

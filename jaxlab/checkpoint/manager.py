@@ -23,12 +23,10 @@ import contextlib
 import dataclasses
 import errno
 import functools
-import importlib
 import json
 import operator
 import os
 import re
-import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from pathlib import Path
@@ -198,10 +196,6 @@ def open_checkpoints(
         folder, root, read_only, RetentionPolicy(keep_last, keep_best)
     )
     _reload(manager)
-    if manager.steps:  # a restore is likely
-        threading.Thread(
-            target=importlib.import_module, args=["orbax.checkpoint"]
-        ).start()
     manager.orbax = _LazyOrbaxManager(manager)
     return manager
 

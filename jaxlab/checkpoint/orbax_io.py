@@ -260,7 +260,6 @@ def restore(
         CorruptionError: a file is not as it was written.
         OSError: a read failed.
     """
-    import orbax.checkpoint as ocp
     from etils import epath
 
     targets = {leaf.path: leaf.value for leaf in leaves}
@@ -269,6 +268,8 @@ def restore(
         layout.local_workspace(folder) as local,
         chunks.translate_errors(reading=True),
     ):
+        import orbax.checkpoint as ocp  # in this block, since the import logs too
+
         metadata = read_tree_metadata(folder, item)
         reader = None
         if local != folder:
