@@ -1,6 +1,7 @@
 """Chooses the implementation of each collective matmul, and records why."""
 
 import collections
+import warnings
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple
@@ -51,6 +52,22 @@ class Policy:
     """Mesh axes whose collectives are overlapped; None: all."""
     hardware: Hardware | None = None
     """Accelerator for the cost model; None: the local one, if the model knows it."""
+
+    def __post_init__(self) -> None:
+        if fault := _find_fault(self):
+            warnings.warn(f"Policy.{fault}, or nothing may be overlapped", stacklevel=3)
+
+
+def _find_fault(policy: Policy) -> str:
+    """Describes an invalid option, starting with its name; empty if there is none."""
+    modes = ("auto", *OVERLAPPED_FORMS, "plain")
+    if policy.mode not in modes:
+        return f"mode is {policy.mode!r}, but must be one of {', '.join(modes)}"
+    if policy.chunks < 1:
+        return f"chunks is {policy.chunks}, but must be at least 1"
+    if isinstance(policy.axes, str):
+        return f"axes is {policy.axes!r}, but must be a tuple such as {(policy.axes,)}"
+    return ""
 
 
 class Site(NamedTuple):

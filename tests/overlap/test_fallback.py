@@ -178,6 +178,16 @@ def test_function_without_any_ring_is_reported(fn, policy, reason):
     jax.eval_shape(overlap(fn, policy=policy, on_skip="ignore"), *ARGS)
 
 
+@pytest.mark.parametrize("option", [{"mode": "rings"}, {"chunks": 0}, {"axes": "tp"}])
+def test_invalid_policy_is_reported_at_the_users_line(option, pytestconfig):
+    if pytestconfig.getoption("check_types"):
+        pytest.skip("the type checks intercept the call")
+    ((name, value),) = option.items()
+    with pytest.warns(UserWarning, match=f"Policy.{name} is {value!r}") as records:
+        Policy(**option)
+    assert records[0].filename == __file__
+
+
 @pytest.mark.parametrize("fn", [mlp, manual()])
 def test_default_policy_logs_a_warning_if_it_changes_nothing(fn, caplog):
     jax.eval_shape(overlap(fn), *ARGS)
