@@ -252,7 +252,8 @@ def _check_returns(
     line = f"{task}: {successes} of {len(returns)} episodes reach the return {high:g}, "
     line += "which counts as success"
     if rewarded := [value for value in returns if value > low]:
-        line += f"; {len(rewarded)} return {min(rewarded):.3g} to {max(rewarded):.3g}"
+        line += f"; returns of {min(rewarded):.3g} to {max(rewarded):.3g} occur"
+        line += f" in {len(rewarded)} of the episodes"
     else:
         line += f"; the highest return is {max(returns):.3g}"
     if not successes:
