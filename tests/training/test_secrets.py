@@ -17,7 +17,7 @@ from jaxlab.health.supervisor.reporting.hook import open_hook
 from jaxlab.islands.membership.rendezvous import open_store
 from jaxlab.rl import launch
 from jaxlab.rl.data_manager import database
-from jaxlab.rl.data_manager.identity import schema_name
+from jaxlab.rl.data_manager.released_schemas import schema_name
 from jaxlab.rl.data_manager.schema import TABLES
 from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.env_cluster.factory import make_env
