@@ -178,7 +178,8 @@ def _check_episodes(
             yield (
                 False,
                 f"{task}: the solution did not get past {pending_step!r}; check that "
-                "name, that nothing covers or clips the element, and envs.max_steps",
+                "name, that the element offers that action and is neither covered nor "
+                "clipped, and envs.max_steps",
             )
         if episode.outcome == "stuck" and (page := decode_page(scenes[-1].text)):
             listed = ", ".join(map(format_element, page.elements))

@@ -204,3 +204,15 @@ def test_pages_of_version_3_offer_nothing_new(app, monkeypatch):
         ("key", "Enter", ()),
         ("slider", "A", ()),
     ]
+
+
+@pytest.mark.parametrize(("version", "name"), [(4, "Tags"), (3, "red")])
+def test_library_select_has_the_label_of_the_native_one(
+    app, monkeypatch, version, name
+):
+    monkeypatch.setattr(app.env, "page_version", version)
+    html = """<label for=x>Tags</label><select id=x multiple aria-hidden=true
+        style='position: absolute; clip: rect(0 0 0 0)'></select>
+        <span><span role=combobox tabindex=0>red</span></span>"""
+    show(app, html)
+    assert [x.name for x in app.env.page.elements if x.role == "combobox"] == [name]

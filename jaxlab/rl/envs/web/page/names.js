@@ -102,19 +102,22 @@ const computeName = (e) => {
 // Icon fonts draw with private-use characters, which mean nothing as text.
 const dropGlyphs = (text) => clean(text.replace(/\p{Co}/gu, ''));
 const MAX_EDITOR_DEPTH = 5;
-// An editor hides the textarea that it replaces, which keeps the label.
+// An editor or a library's select hides the field that it replaces, which keeps the label.
+const isReplaced = (field) => styleOf(field).display === 'none' || (settings.version >= 4 && field.ariaHidden === 'true');
 const nameFromReplaced = (e) => {
   for (let p = e, depth = 0; p && depth < MAX_EDITOR_DEPTH; p = p.parentElement, depth++) {
     const field = p.previousElementSibling;
-    if (field?.labels?.length && styleOf(field).display === 'none') return textOf(field.labels[0]);
+    if (field?.labels?.length && isReplaced(field)) return textOf(field.labels[0]);
   }
   return '';
 };
 const nameOf = memoize((e) => {
   const takesValue = isField(e) || e.localName === 'select';
   const isLabelled = e.hasAttribute('aria-label') || e.hasAttribute('aria-labelledby');
+  const isCustomSelect = settings.version >= 4 && !takesValue && roleOf(e) === 'combobox';
   return (isControl(e) || isLabelled ? dropGlyphs(computeName(e)) : '') ||
     dropGlyphs([...e.labels ?? []].map(textOf).join(' ')) ||
+    (isCustomSelect ? nameFromReplaced(e) : '') ||
     (takesValue ? clean(e.dataset.placeholder) || nameFromReplaced(e) : dropGlyphs(textOf(e))) || clean(e.alt || e.getAttribute('title')) ||
     (isControl(e) || isFrame(e) ? '' : dropGlyphs(nameFromContent(e, { used: new Set() })));
 });
