@@ -149,4 +149,4 @@ def test_web_app_env(run_alone):
     with serve() as server:
         server.html = """<button style="position: fixed; inset: 0; width: 100%;
             height: 100%" onclick="document.title = 'pressed'">Press</button>"""
-        run_alone("web_app.md", WEB_APP, server.url, str(TIMEOUT_S))
+        run_alone("reference/web_app.md", WEB_APP, server.url, str(TIMEOUT_S))
