@@ -502,6 +502,20 @@ def drop_name_stack(eqn: JaxprEqn) -> JaxprEqn:
     return unnamed
 
 
+def nest_source_info(eqn: JaxprEqn, call: JaxprEqn) -> Any:
+    """Returns the source info for an equation that is inlined from the body of `call`.
+
+    JAX 0.12 ends a traceback at the enclosing `jit`, so an equation of `jax.nn.softmax`
+    has no frame of the user's code until the traceback of its call is appended.
+    """
+    inner: Any = eqn.source_info
+    outer: Any = call.source_info
+    traceback = inner.traceback or outer.traceback
+    if inner.traceback and outer.traceback:
+        traceback = inner.traceback + outer.traceback
+    return source_info_util.SourceInfo(traceback, outer.name_stack + inner.name_stack)
+
+
 def source_location(eqn: JaxprEqn) -> str:
     """Returns an equation's file (relative to the working directory) and line."""
     text = _summarize(eqn.source_info.traceback)

@@ -34,23 +34,22 @@ def inline_calls(jaxpr: Jaxpr, select: Callable[[JaxprEqn], bool]) -> Jaxpr:
     """
     eqns: list[JaxprEqn] = []
 
-    def copy(body: Jaxpr, env: dict[Any, Atom], scope: Any) -> list[Atom]:
-        """Appends a body's equations; `scope` is None for the outermost one."""
+    def copy(body: Jaxpr, env: dict[Any, Atom], call: JaxprEqn | None) -> list[Atom]:
+        """Appends a body's equations; `call` is None for the outermost body."""
 
         def read(atom: Atom) -> Atom:
             return atom if isinstance(atom, Literal) else env.get(atom, atom)
 
         for original in body.eqns:
             eqn: Any = original.replace(invars=list(map(read, original.invars)))
-            if scope is not None:
-                names = scope + eqn.source_info.name_stack
-                eqn.source_info = eqn.source_info.replace(name_stack=names)
+            if call is not None:
+                eqn.source_info = _compat.nest_source_info(eqn, call)
             if _compat.is_hijax(eqn) and select(eqn):
                 eqn = _compat.expand_hijax(eqn)
             if eqn.primitive.name in CALLS and _can_inline(eqn) and select(eqn):
                 env.update(zip(eqn.outvars, inline(eqn), strict=True))
                 continue
-            if scope is not None:  # a body may be inlined many times
+            if call is not None:  # a body may be inlined many times
                 eqn.outvars = [type(v)(v.aval) for v in eqn.outvars]
                 env.update(zip(original.outvars, eqn.outvars, strict=True))
             eqns.append(eqn)
@@ -65,7 +64,7 @@ def inline_calls(jaxpr: Jaxpr, select: Callable[[JaxprEqn], bool]) -> Jaxpr:
             returned = body.replace(outvars=body.constvars, **nothing)
             eqns.append(_compat.make_jit_eqn(returned, consts, "constants"))
             env.update(zip(body.constvars, eqns[-1].outvars, strict=True))
-        outputs = copy(body, env, call.source_info.name_stack)
+        outputs = copy(body, env, call)
         return annotate(outputs, call.outvars, call, "out_shardings")
 
     def annotate(
