@@ -198,6 +198,8 @@ def test_a_models_patch_writes_its_copy_but_not_the_measures(make_project, name)
 def test_uv_run_imports_the_try_and_leaves_the_environment(
     make_project, monkeypatch, tmp_path, has_environment
 ):
+    # uv creates a project's environment only from a Python outside any environment.
+    monkeypatch.setenv("PATH", os.path.join(sys.base_prefix, "bin"), prepend=os.pathsep)
     monkeypatch.setenv("PATH", os.path.dirname(sys.executable), prepend=os.pathsep)
     if not shutil.which("uv"):
         pytest.skip("needs uv")
