@@ -99,7 +99,7 @@ def folder(url, tmp_path_factory):
         slots=1,
         max_steps=4,
         screenshots="none",
-        max_actions=8,
+        max_actions=12,
     )
     run = RLRun(
         out=str(out),
