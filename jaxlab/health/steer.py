@@ -569,7 +569,7 @@ def _restart_in_place(
 
     A slot keeps failing if it has failed `config.crashes` times in a row within an
     hour. Such a slot is evicted if the last restart has not cured the failure, unless
-    `may_be_own` says that the program itself may be the cause. If `config.crashes` is
+    `may_be_own` means that the program itself may be the cause. If `config.crashes` is
     1, the slot is also evicted at its first failure, unless that is an error of the
     program. A slot that keeps failing but is not evicted changes places with a spare,
     if there is one.

@@ -55,7 +55,7 @@ class Policy:
 
     def __post_init__(self) -> None:
         if fault := _find_fault(self):
-            warnings.warn(f"Policy.{fault}, or nothing may be overlapped", stacklevel=3)
+            warnings.warn(f"Policy.{fault}", stacklevel=3)
 
 
 def _find_fault(policy: Policy) -> str:

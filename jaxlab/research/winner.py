@@ -358,7 +358,7 @@ def _iter_warnings(
 ) -> Iterator[str]:
     """Yields the warnings that `apply` gives about the winning try.
 
-    They say why the winner's gain is uncertain, as when it is unconfirmed, or why the
+    They state why the winner's gain is uncertain, as when it is unconfirmed, or why the
     delivered command may score differently, as when the data have changed since.
     """
     incumbent = improvement.select_try(attempts, None)

@@ -102,7 +102,7 @@ def find_awaited(
 ) -> Awaited:
     """Returns the ranks that the others probably wait for, and their activity.
 
-    These are the ranks with the lowest `Activity`. If that activity does not tell which
+    These are the ranks with the lowest `Activity`. If that activity does not show which
     of them are merely waiting, two rules narrow them down. Ranks that are `in_phase`
     are preferred, and a majority that shares one stack is taken to be waiting.
 

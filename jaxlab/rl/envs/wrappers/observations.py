@@ -61,11 +61,14 @@ def _infer_layout(path: tuple[Any, ...], box: spaces.Box) -> ImageLayout | None:
         return None
     channels_first = len(shape) == 3 and shape[0] < shape[2]
     if len(shape) == 2:
-        sides, channels = shape, 1
+        sides = shape
+        channels = 1
     elif channels_first:
-        sides, channels = shape[1:], shape[0]
+        sides = shape[1:]
+        channels = shape[0]
     else:
-        sides, channels = shape[:2], shape[2]
+        sides = shape[:2]
+        channels = shape[2]
     if min(sides) < MIN_IMAGE_SIDE or channels > MAX_CHANNELS:
         return None
     return ImageLayout(path, low, high, channels_first, *sides)

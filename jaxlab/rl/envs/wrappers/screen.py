@@ -197,7 +197,8 @@ class ScreenAdapter(gymnasium.Env[dict[str, Any], dict[str, Any]]):
             self.inner_done = bool(terminated or truncated)
             if not self._shuffled:
                 self.text = self._find_new_instruction() or self.text
-        score, outcome = 0.0, ""
+        score = 0.0
+        outcome = ""
         if terminated or truncated:
             score = self.score(self.inner_observation, self.info)
             if score >= 1:

@@ -219,7 +219,7 @@ def describe_named_words(count: int, namings: Sequence[Naming]) -> list[list[boo
     """Returns 12 features for each of an instruction's `count` words.
 
     There are four kinds of mention: of an element's name or of its record, each either
-    whole or partial. For each kind, three features tell whether the previous word, the
+    whole or partial. For each kind, three features show whether the previous word, the
     word itself and the next word are part of such a mention.
     """
     kinds = [
