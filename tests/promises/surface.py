@@ -69,6 +69,7 @@ PARSERS = (
     "scripts/record.py",
     "scripts/research.py apply",
     "scripts/research.py paper",
+    "scripts/research.py compare",
 )
 """Command lines that have a --help; AGENT stands for an agent's run folder."""
 COMMANDS = (

@@ -33,7 +33,7 @@ def test_released_surfaces_still_work():
         for path in releases
         for line in broken(json.loads(path.read_text()), current)
     ]
-    assert len(releases) >= 7 and not lines, "\n".join(["broken promises:", *lines])
+    assert len(releases) >= 8 and not lines, "\n".join(["broken promises:", *lines])
 
 
 CONFIG = "modules", "jaxlab.config"
