@@ -45,6 +45,16 @@ RECIPE_ARGV = f"""gpt_tiny --out runs/recipe {_SHORT} --evaluate.every 15 --ema 
 GOSSIP_ARGV = f"""gpt_gossip --out runs/gossip {_SHORT} --mesh.replica 4 --mesh.data 2
  --optimizer.inner.b1 0.9 --optimizer.inner.lr 0.02 --optimizer.inner.warmup 5
  --optimizer.inner.schedule constant""".split()
+# In these, a flag that `_SHORT` has too replaces that one.
+BOOK_ARGV = f"""gpt_tiny --out runs/book {_SHORT} --steps 26 --data.corpus book
+ --data.tokenizer bpe:280 --optimizer.lr 0.02 --optimizer.warmup 2""".split()
+ACCUMULATED_ARGV = f"""gpt_tiny --out runs/accumulated {_SHORT} --steps 45
+ --data.corpus letters --data.eval-fraction 0.4 --grad-accum-steps 2
+ --evaluate.batches 3 --evaluate.every 5 --checkpoint.every 5 --checkpoint.keep-last 1
+ --optimizer.lr 0.05 --optimizer.warmup 2 --optimizer.schedule constant""".split()
+LOCAL_STEPS_ARGV = f"""gpt_gossip --out runs/gossip {_SHORT} --steps 24
+ --optimizer.inner-steps 4 --optimizer.inner.lr 0.02 --optimizer.inner.warmup 5
+ --optimizer.inner.schedule constant""".split()
 SUPERVISED_COMMAND = "python", "job.py"
 
 
@@ -652,22 +662,22 @@ def score_and_resume(folder: str) -> dict[str, Any]:
     }
 
 
-def train_gossip(steps: int, **settings: Any) -> dict[str, Any]:
-    """Runs or resumes a user's loop around plain AdamW; returns the merged weights."""
+def train_gossip(steps: int, replicas: int = 4, **settings: Any) -> dict[str, Any]:
+    """Runs or resumes a user's loop around plain AdamW; returns the weights."""
     import jax.numpy as jnp
     import optax
 
     from jaxlab import checkpoint, optim
 
-    tx = optim.compressed_gossip(optax.adamw(3e-2), axis_size=4, **settings)
+    tx = optim.compressed_gossip(optax.adamw(3e-2), axis_size=replicas, **settings)
 
     def train_step(params, opt_state, x):
         grads = jax.grad(lambda w: jnp.mean((x @ w - 1) ** 2))(params)
         updates, opt_state = tx.update(grads, opt_state, params)
         return optax.apply_updates(params, updates), opt_state
 
-    step = optim.replicate_step(train_step, 4)
-    state = optim.replicate_state((jnp.ones(4), tx.init(jnp.ones(4))), 4)
+    step = optim.replicate_step(train_step, replicas)
+    state = optim.replicate_state((jnp.ones(4), tx.init(jnp.ones(4))), replicas)
     state, start, save = checkpoint.resume("own_loop", state)
     restored = checksum(state)
     for number in range(start, steps):
@@ -675,8 +685,12 @@ def train_gossip(steps: int, **settings: Any) -> dict[str, Any]:
         state = jax.block_until_ready(step(*state, batch))
     save(steps, state)
     save.wait()
-    trained = optim.merge_replicas(state[0]).tolist()
-    return {"from": start, "restored": restored, "trained": trained}
+    return {
+        "from": start,
+        "restored": restored,
+        "trained": optim.merge_replicas(state[0]).tolist(),
+        "replicas": np.asarray(state[0]).tolist(),
+    }
 
 
 def read_gossip_loop() -> dict[str, Any]:
@@ -788,14 +802,14 @@ def relocate_tokens(tokens: Path, corpus: Path, tokenizer: str) -> Path:
     return tokens.rename(tokens.with_name(folder_name(key | moved)))
 
 
-def repeat_command(argv: list[str]) -> dict[str, Any]:
+def repeat_command(argv: list[str], *tags: str) -> dict[str, Any]:
     """Finishes a run by the arguments of `jaxlab train` with which it began.
 
     Unlike `config.json`, a command gets today's defaults wherever jaxlab fails to keep
     those of the stored run.
 
     Returns:
-        The stored weights, and the losses that the run then logs, by step.
+        The stored weights, and the losses and `tags` that the run then logs, by step.
     """
     from jaxlab import cli, metrics
 
@@ -805,7 +819,7 @@ def repeat_command(argv: list[str]) -> dict[str, Any]:
     cli.run_command(["train", *argv])
     after = metrics.read_jsonl(f"{folder}/metrics.jsonl")
     rows = [row for row in after if row not in before]
-    for tag in ("train/loss", "eval/loss"):
+    for tag in ("train/loss", "eval/loss", *tags):
         values[tag] = [(row["step"], row[tag]) for row in rows if tag in row]
     return values
 
@@ -1094,6 +1108,139 @@ def rerun_study(folder: str, *argv: str) -> dict[str, Any]:
     return read_results(folder)
 
 
+def read_book() -> dict[str, Any]:
+    """Scores and resumes a run, each without a token cache; returns its tokens too."""
+    from jaxlab import data, program
+
+    trained = program.load("runs/book")
+    loss, targets, size = program.held_out_loss(trained, trained.run.data.corpus)
+    values = {"score": {"loss": loss, "targets": targets, "bytes": size}}
+    shutil.rmtree("tokens")
+    values |= repeat_command(BOOK_ARGV, "train/epoch")
+    (meta,) = Path("tokens").glob("*/meta.json")
+    tokens = data.open_tokens(meta.parent, verify=True)
+    values["tokenizer"] = tokens.tokenizer.fingerprint
+    for split, ids in (("train", tokens.train), ("eval", tokens.eval)):
+        values[f"{split} tokens"] = {"count": len(ids), "ids": checksum(ids[:])}
+    return values
+
+
+def read_best(folder: str) -> dict[str, Any]:
+    """Returns a run's best step, and the steps of all of its checkpoints."""
+    from jaxlab import training
+
+    best = training.load_trained(folder, step="best")
+    return {"best": best.step, "kept": list_steps(f"{folder}/checkpoints")}
+
+
+def read_accumulated() -> dict[str, Any]:
+    """Resumes a run whose evaluations cover a part of the held-out data.
+
+    Its later losses compete with the stored best one, so they need the same sequences.
+    """
+    folder = "runs/accumulated"
+    stored = read_best(folder)
+    values = repeat_command(ACCUMULATED_ARGV)
+    return values | {"stored": stored, "resumed": read_best(folder)}
+
+
+def read_restarting_job() -> dict[str, Any]:
+    """Returns `read_recovered_job`'s values, and what decides the next restart."""
+    from jaxlab.health import steer
+
+    stored = json.loads(Path("runs/supervised/health/job.json").read_text())
+    job = steer.from_json(stored)
+    return read_recovered_job() | {
+        "crashes": [(str(slot), at) for slot, at in job.crashes],
+        "furthest step": job.retries.furthest_step,
+        "worked": job.retries.worked,
+        "failures": [failure.attempt._asdict() for failure in job.retries.failures],
+    }
+
+
+def read_pointer() -> dict[str, Any]:
+    """Returns an RL run's store and weights, and its actions on new first screens."""
+    from jaxlab import config
+    from jaxlab.rl import figures
+    from jaxlab.rl.env_cluster.factory import make_env
+    from jaxlab.rl.store import Store
+    from jaxlab.rl.weights import load_weights
+
+    folder = "runs/agent"
+    run = config.load(f"{folder}/config.json")
+    with make_env(run.envs) as env:
+        policy = run.policy.build(env.observation_space)
+        problems = itertools.product(run.envs.tasks, SEEDS)
+        screens = [env.reset(seed=x, options={"task": task})[0] for task, x in problems]
+    with Store(folder) as store:
+        latest = figures.latest(store.database)
+    assert latest is not None
+    template = jax.eval_shape(policy.init, jax.random.key(0))
+    params = load_weights(Path(folder, latest.path), latest.sha256, template)
+    images = np.stack([screen["image"] for screen in screens])
+    instructions = np.stack([screen["instruction"] for screen in screens])
+    keys = jax.random.split(jax.random.key(0), len(screens))
+    sampled = jax.jit(policy.act)(params, images, instructions, keys, 1.0)
+    return read_store(folder) | {
+        "weights": checksum(params),
+        "tokens": sampled.tokens.tolist(),
+        "log-probabilities": sampled.logp.tolist(),
+    }
+
+
+def hash_canonical(value: Any) -> str:
+    """Returns the SHA-256 of a value's JSON, in the form of a journal."""
+    text = json.dumps(value, sort_keys=True, separators=(",", ":"), ensure_ascii=False)
+    return hashlib.sha256(text.encode()).hexdigest()
+
+
+def relocate_comparisons(folder: Path) -> None:
+    """Rewrites the journal of comparisons as 0.8.0 would have written it in `folder`.
+
+    A request has a hash of the TOML file and of its absolute path in the clone. Each
+    event has the hash of the previous one.
+    """
+    digest = hashlib.sha256(Path("project/fit.toml").read_bytes()).hexdigest()
+    inputs = {"fit.toml": hashlib.sha256(f".\0{digest}\0".encode()).hexdigest()[:16]}
+
+    def hash_inputs(workspace: Path) -> str:
+        return hash_canonical([str(workspace / "clone/fit.toml"), inputs])
+
+    journal = folder / "comparisons.jsonl"
+    events = [json.loads(line) for line in journal.read_text().splitlines()]
+    original = Path(events[-1]["data"]["result"]["study"]).parent.parent
+    previous = ""
+    for event in events:
+        request = event["data"]["request"]
+        assert request["inputs"] == hash_inputs(original)
+        request["inputs"] = hash_inputs(folder)
+        event["prev"] = previous
+        del event["hash"]
+        event["hash"] = previous = hash_canonical(event)
+    journal.write_text("".join(json.dumps(event) + "\n" for event in events))
+
+
+def read_comparisons() -> dict[str, Any]:
+    """Repeats two comparisons, which start no study, and then makes a further one.
+
+    That one gets the alpha that the undecided comparison has left.
+    """
+    from jaxlab.research import verbs
+
+    folder = Path("project/.git/jaxlab-compare").resolve()
+    relocate_comparisons(folder)
+    compare = functools.partial(verbs.compare, config="project/fit.toml", seeds=2)
+    fields = "ok verdict base head difference interval p alpha alpha_left".split()
+    values: dict[str, Any] = {}
+    for head in ("half", "same"):
+        result = compare("base", head)
+        values[head] = {name: result[name] for name in fields}
+    values["studies"] = sorted(study.name for study in folder.glob("studies/*"))
+    further = compare("base", "quarter")
+    values["further"] = {x: further[x] for x in ("verdict", "alpha", "alpha_left")}
+    return values
+
+
 READERS = {
     "v1": {
         "text": lambda: {
@@ -1213,6 +1360,20 @@ READERS = {
         "continued_study.resumed": lambda: rerun_study(
             "studies/stopped", "resume", "studies/stopped", "--budget=turns=400"
         ),
+    },
+    "v8": {
+        "book": read_book,
+        "accumulated": read_accumulated,
+        "gossip": lambda: {
+            "run": repeat_command(LOCAL_STEPS_ARGV, "noloco/replica_std"),
+            "own loop": train_gossip(steps=24, replicas=8, inner_steps=4),
+        },
+        "health": read_restarting_job,
+        "agent": read_pointer,
+        "agent.resumed": lambda: resume_agent("runs/agent"),
+        "form": lambda: read_element_agent("runs/form", temperature=5.0),
+        "form.acted": act_on_form,
+        "comparisons": read_comparisons,
     },
 }
 """By format version and sample name; NAME.SUFFIX is another reader of NAME."""

@@ -33,6 +33,7 @@ COMMITS = {
     "v5": "05fd7a6",
     "v6": "090eb897",
     "v7": "88865647",
+    "v8": "3fac2711",
 }
 needs_postgres = pytest.mark.skipif(
     postgres.find_binaries() is None, reason="PostgreSQL is not installed"
@@ -51,6 +52,7 @@ MARKS = {
     "postgres.resumed": POSTGRES_MARKS,
     "declining.acted": (pytest.mark.slow, needs_browser),
     "form.acted": (pytest.mark.slow, needs_browser),
+    "comparisons": (pytest.mark.slow, pytest.mark.requires("git")),
     "continued_study": (pytest.mark.slow, pytest.mark.requires("git")),
     "continued_study.replayed": (pytest.mark.slow, pytest.mark.requires("git")),
     "continued_study.resumed": (pytest.mark.slow, pytest.mark.requires("git")),
@@ -62,6 +64,7 @@ FURTHER_RESUMES = {
     ("v3", "lora.resumed"),
     ("v4", "elements.resumed"),
     ("v7", "postgres.resumed"),
+    ("v8", "agent.resumed"),
 }
 """Only campaigns resume these samples. CI opens them, and resumes the same kind of run
 in v1-agent and v6-postgres, v4-bucket, v2-lora, and v5-elements.resumed."""
@@ -156,17 +159,19 @@ def test_token_cache_is_reused(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", ["v1", "v7"])
+@pytest.mark.parametrize("version", ["v1", "v7", "v8"])
 def test_supervisor_resumes_in_stored_folder(extract, version):
-    """It keeps the keys that running agents hold, and the event history."""
+    """It keeps the keys that running agents hold, the events and the earlier logs."""
     extract(version, "health")
     folder = Path("runs/supervised/health")
     keys = (folder / "master.key").read_text()
-    events = read_samples.read_health()["events"]
+    stored = read_samples.read_health()
     argv = ["--local=2", f"--health={folder}", "--", "true"]
     subprocess.run([sys.executable, ROOT / "scripts/supervise.py", *argv], check=True)
     assert (folder / "master.key").read_text() == keys
-    assert read_samples.read_health()["events"] == [*events, "start", "done"]
+    resumed = read_samples.read_health()
+    assert resumed["events"] == [*stored["events"], "start", "done"]
+    assert resumed["generation"] == stored["generation"] + 1
 
 
 def replay_study(study, *flags):

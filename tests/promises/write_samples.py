@@ -8,8 +8,8 @@
     CHECKOUT/.venv/bin/python .../tests/promises/read_samples.py FOLDER [SAMPLE ...]
 
 FOLDER is named after the release: v1 (commit 85003c3), v2 (c4eba03), v3 (b4d7005),
-v4 (bc19d50), v5 (05fd7a6), v6 (090eb897) or v7 (88865647). This script writes an
-archive per sample into it. The sample on PostgreSQL also needs the extra `cluster`.
+v4 (bc19d50), v5 (05fd7a6), v6 (090eb897), v7 (88865647) or v8 (3fac2711). This script
+writes an archive per sample into it. Samples on PostgreSQL need the extra `cluster`.
 `PYTHONPATH=CHECKOUT` gives both scripts its `tests.support`.
 `read_samples.py` then records beside each archive what the same commit reads from it.
 Both scripts must run at those commits, so they import jaxlab by the names it had there.
@@ -27,6 +27,7 @@ import random
 import shutil
 import signal
 import socket
+import string
 import struct
 import subprocess
 import sys
@@ -1107,13 +1108,13 @@ def config() -> RLRun:
 '''
 
 
-def write_form() -> list[str]:
-    """Writes a form with sliders, and an element policy that fills in the rest."""
+def write_form(page: str = FORM_PAGE, agent: str = FORM_AGENT) -> list[str]:
+    """Writes a form with sliders, and an element policy that fills it in."""
     import read_samples
 
     Path("form").mkdir()
-    Path("form/index.html").write_text(FORM_PAGE)
-    Path("signup.py").write_text(FORM_AGENT)
+    Path("form/index.html").write_text(page)
+    Path("signup.py").write_text(agent)
     with read_samples.serve_folder("form") as url:
         assert start("scripts/train.py", "signup.py", FORM_URL=url).wait() == 0
     shutil.rmtree("runs/form/checkpoints")  # acting needs only the weights
@@ -1166,6 +1167,204 @@ def write_continued_study() -> list[str]:
     run(*argv, "--workspace=studies/finished")
     run(*argv, "--workspace=studies/stopped", "--budget=turns=6", code=3)
     return ["project", "studies"]
+
+
+def write_book() -> list[str]:
+    """Writes a folder that 0.8.0 reads in part, and a run on it that stops mid-epoch.
+
+    The archive lacks the token cache, so a resume lists and tokenizes the files again.
+    """
+    import read_samples
+
+    rng = random.Random(0)
+    Path("book/part").mkdir(parents=True)
+    Path("appendix").mkdir()
+    Path("book/appendix").symlink_to("../appendix")
+    for i in range(6):
+        for name in (f"book/{i}.txt", f"book/part/{i}.md"):
+            write_corpus_file(Path(name), " ".join(rng.choices(WORDS, k=100)))
+    skipped = ["book/LICENSE"]
+    for i in range(3):
+        skipped += [f"book/{i}.asc", f"book/{i}.adoc", f"book/part/{i}.mdx"]
+        skipped.append(f"appendix/{i}.txt")
+    for name in skipped:  # in capitals, unlike the text that is read
+        write_corpus_file(Path(name), " ".join(rng.choices(WORDS, k=100)).upper())
+    Path("book/cover.png").write_bytes(b"\x89PNG\r\n\x1a\n\0" + rng.randbytes(200))
+    train_until(read_samples.BOOK_ARGV, last_step=6)
+    return ["book", "appendix", "runs/book"]
+
+
+def write_accumulated() -> list[str]:
+    """Writes a stopped run with gradient accumulation and a limited evaluation.
+
+    Each file has its own letters, so the loss depends on which sequences are evaluated.
+    The held-out loss soon rises, so the best checkpoint is not the latest.
+    """
+    import read_samples
+
+    rng = random.Random(0)
+    Path("letters").mkdir()
+    for i in range(20):
+        letters = rng.sample(string.ascii_letters + string.digits, 3)
+        text = "".join(rng.choices(letters, k=rng.randrange(100, 300)))
+        write_corpus_file(Path(f"letters/{i}.txt"), text)
+    train_until(read_samples.ACCUMULATED_ARGV, last_step=33)
+    return ["letters", "runs/accumulated"]
+
+
+def write_local_steps() -> list[str]:
+    """Writes gossip of eight replicas in mid-round, in a run and in a user's loop."""
+    import read_samples
+
+    write_corpus()
+    train_until(read_samples.LOCAL_STEPS_ARGV, last_step=10)
+    read_samples.train_gossip(steps=10, replicas=8, inner_steps=4)
+    return ["texts", "runs/gossip", "own_loop"]
+
+
+RESTARTING_PROGRAM = """import os, pathlib, signal, time
+import jax
+from jaxlab.health import monitor
+
+jax.distributed.initialize()
+faults = pathlib.Path("faults")
+count = len(faults.read_text())
+if count == 2:
+    pathlib.Path("restarting").touch()
+    time.sleep(600)
+with monitor("runs/supervised/monitor") as health:
+    train_step = health.wrap(jax.jit(lambda x: x + 1))
+    for step in range(1, 1000):
+        health.step(step)
+        train_step(0.0)
+        time.sleep(0.05)
+        if step == 10:
+            with health.pause("checkpoint"):
+                time.sleep(0.1)
+        if step == (35, 15)[count] and jax.process_index() == count:
+            faults.write_text("x" * (count + 1))
+            os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+
+def write_restarting_job() -> list[str]:
+    """Writes the folder of a job as it is during the start-up after a second crash.
+
+    The second attempt has got less far than the first, so it counts as a failure.
+    """
+    import read_samples
+
+    Path("job.py").write_text(RESTARTING_PROGRAM)
+    Path("faults").write_text("")
+    argv = ["scripts/supervise.py", "--local=3", "--sizes", "2", "--"]
+    path = f"{Path(sys.executable).parent}:{os.defpath}"
+    supervisor = start(*argv, *read_samples.SUPERVISED_COMMAND, PATH=path)
+    folder = "runs/supervised/health"
+    wait_until(Path("restarting").exists, [supervisor])
+    shutil.copytree(folder, "restarting_health")  # a stop would record the job's end
+    supervisor.terminate()
+    supervisor.wait()
+    shutil.rmtree(folder)
+    Path("restarting_health").rename(folder)
+    return [folder]
+
+
+def write_pointer() -> list[str]:
+    """Writes an RL run of a pointer policy that clicks and types."""
+    Path("agent.py").write_text(AGENT)
+    flags = "--envs.tasks click enter --envs.max-steps=4 --cloning.updates=100"
+    run("scripts/train.py", "agent.py", *flags.split())
+    return ["runs/agent"]
+
+
+KEYS_PAGE = """<!doctype html>
+<title>Sign up</title>
+<form>
+  <label>Coupon <input name="coupon" value="EXPIRED"></label>
+  <label>Name <input name="name" value="Guest"></label>
+  <input name="keys" type="hidden">
+  <div role="slider" tabindex="0" aria-label="Price" aria-valuenow="5">5</div>
+  <label>Plan <select name="plan"><option>free<option>basic<option>gold</select></label>
+  <button>Save</button>
+</form>
+<script>
+  const fields = document.forms[0].elements;
+  fields.name.onkeydown = (event) => {
+    if (event.key === "Escape") fields.keys.value += event.key;
+  };
+</script>
+"""
+KEYS_AGENT = '''"""A tiny web agent that clears, types, presses, selects and clicks."""
+
+import os
+
+from jaxlab.config import AdamW
+from jaxlab.rl.config import Cloning, ElementPolicy, Envs, RLRun, Rollout
+from jaxlab.rl.envs import WebAppEnv, WebProblem
+
+NAMES = "Ada Bo Cyrus Dara Emil Fay Gus Hana".split()
+
+
+def reset(task, rng):
+    """Returns the problem of saving a random name and plan, without the coupon."""
+    name = rng.choice(NAMES)
+    plan = rng.choice(["basic", "gold"])
+    return WebProblem(
+        f'Sign up "{name}" for {plan}',
+        f"location.search === '?coupon=&name={name}&keys=Escape&plan={plan}'",
+        [
+            ("clear", "Coupon"),
+            ("type", "Name", name),
+            ("press", "Escape"),
+            ("select", "Plan", plan),
+            ("click", "Save"),
+        ],
+    )
+
+
+def make():
+    """Returns the environment."""
+    return WebAppEnv(os.environ["FORM_URL"], reset, size=(200, 200), exclusive=False)
+
+
+def config() -> RLRun:
+    """Returns the config."""
+    optimizer = AdamW(lr=5e-3, weight_decay=0.0)
+    return RLRun(
+        out="runs/form",
+        steps=0,
+        policy=ElementPolicy(text_encoder=None, hidden_size=16),
+        cloning=Cloning(updates=400, batch_size=32, episodes=12, optimizer=optimizer),
+        envs=Envs(
+            id="signup:make",
+            tasks=("save",),
+            hosts=1,
+            slots=1,
+            max_steps=8,
+            screenshots="none",
+            max_actions=24,
+        ),
+        rollout=Rollout(workers=1, buckets=(1,)),
+    )
+'''
+
+
+def write_comparisons() -> list[str]:
+    """Writes a repository in which `compare` has found a gain, and then none."""
+    from jaxlab.research import verbs
+
+    commit_project(HOLDOUT_PROJECT)
+    git = ["git", "-C", "project", "-c", "user.name=A", "-c", "user.email=a@localhost"]
+    subprocess.run([*git, "tag", "base"], check=True)
+    for tag, factor in (("half", "0.5"), ("same", "1.0"), ("quarter", "0.25")):
+        code = PROJECT["lib.py"].replace("x *", f"{factor} * x *")
+        Path("project/lib.py").write_text(code)
+        subprocess.run([*git, "commit", "--quiet", "--all", "-m", tag], check=True)
+        subprocess.run([*git, "tag", tag], check=True)
+    for head, verdict in (("half", "better"), ("same", "undecided")):
+        result = verbs.compare("base", head, "project/fit.toml", seeds=2)
+        assert result["verdict"] == verdict, result
+    return ["project"]
 
 
 WRITERS = {
@@ -1234,6 +1433,15 @@ WRITERS = {
         "evaluation": write_unfinished_evaluation,
         "postgres": write_postgres,
         "continued_study": write_continued_study,
+    },
+    "v8": {
+        "book": write_book,
+        "accumulated": write_accumulated,
+        "gossip": write_local_steps,
+        "health": write_restarting_job,
+        "agent": write_pointer,
+        "form": lambda: write_form(KEYS_PAGE, KEYS_AGENT),
+        "comparisons": write_comparisons,
     },
 }
 """By format version and sample name; each returns the paths to archive."""
