@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from jaxlab.data import corpora
 from jaxlab.data.corpora import _describe_files, empty_error, find_corpus
 from jaxlab.data.documents import CorpusFile, Document, ReadOptions, read_file
 from jaxlab.data.encode import (
@@ -15,6 +16,7 @@ from jaxlab.data.encode import (
 )
 from jaxlab.data.report import Report
 from jaxlab.data.splits import SPLIT_KEYWORDS, name_hash, split_from_name
+from jaxlab.data.token_files import earlier_readers
 from jaxlab.data.tokenizer import Tokenizer
 from jaxlab.system.logs import Sink
 
@@ -80,6 +82,19 @@ def plan_split(documents: Iterable[tuple[str, str]], fraction: float) -> Split:
     return Split(fraction, None if single else cutoff, count, characters, splits, chats)
 
 
+def has_rows(corpus: str) -> bool:
+    """Returns whether any file of the corpus holds one document per record."""
+    is_builtin = corpus in corpora.BUILTIN_CORPORA
+    return not is_builtin and corpora.has_records(find_corpus(corpus))
+
+
+def read_otherwise(corpus: str) -> bool:
+    """Returns whether the first version of the reader produced other documents."""
+    if corpus in corpora.BUILTIN_CORPORA:
+        return False
+    return earlier_readers.differs_from_v1_reader(find_corpus(corpus))
+
+
 def read_documents(
     corpus: str,
     text_field: str = "text",
@@ -109,7 +124,7 @@ def read_documents(
             text field.
     """
     options = ReadOptions(text_field, encoding, render, tuple(columns))
-    files = _describe_files(corpus, find_corpus(corpus))
+    files = _describe_files(find_corpus(corpus))
     return _read_corpus(corpus, files, options, log, report or Report())
 
 

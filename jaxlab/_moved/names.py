@@ -152,11 +152,9 @@ NAMES: dict[str, dict[str, str]] = {
         "NAMED": "BUILTIN_CORPORA",
         "NOT_TEXT": "METADATA_FILES",
         "documents": "jaxlab._legacy.data:read_documents",
-        "has_rows": "has_records",
+        "has_rows": "jaxlab._legacy.data:has_rows",
         "read_documents": "jaxlab._legacy.data:read_documents",
-        "read_otherwise": (
-            "jaxlab.data.token_files.earlier_readers:differs_from_v1_reader"
-        ),
+        "read_otherwise": "jaxlab._legacy.data:read_otherwise",
     },
     "jaxlab.data.encode": {
         "FIRST": "DOCUMENT_START",

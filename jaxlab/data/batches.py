@@ -206,6 +206,7 @@ def eval_batches(
     flags: TokenArray | None = None,
     overlong: Overlong = "split",
     spread: bool = True,
+    max_sequences: int | None = None,
 ) -> grain.MapDataset[Batch]:
     """Returns an unshuffled dataset that covers every target exactly once.
 
@@ -224,6 +225,8 @@ def eval_batches(
         overlong: as in `train_batches`; only "split" covers every target. It is also
             used if no conversation would be left otherwise.
         spread: if false, `limit` takes the first batches instead of a sample.
+        max_sequences: like `limit`, but in sequences, so that the sample does not
+            depend on `batch`. With both, the lower limit applies.
 
     Returns:
         Batches of shape [1, len(rows), length].
@@ -258,18 +261,22 @@ def eval_batches(
     if not sequences:
         sequences, gather = _index_sequences(tokens, length, eos, flags, "split", True)
 
-    count = -(-sequences // batch)
-    sample = None
-    if limit is not None and limit < count:
-        count = limit
-        if spread:
-            sample = _sample_sequences(sequences, limit * batch)
+    size = sequences
+    if limit is not None:
+        size = min(size, limit * batch)
+    if max_sequences is not None:
+        size = min(size, max_sequences)
+    sample = _sample_sequences(sequences, size) if spread and size < sequences else None
 
     def load(index: int) -> Batch:
-        indices_1b = index * batch + rows_1b
-        return gather(indices_1b if sample is None else sample[indices_1b])
+        positions_1b = index * batch + rows_1b
+        indices_1b = positions_1b
+        if sample is not None:
+            indices_1b = sample.take(positions_1b, mode="clip")
+        # The index `sequences` gives only padding.
+        return gather(np.where(positions_1b < size, indices_1b, sequences))
 
-    return grain.MapDataset.range(count).map(load)
+    return grain.MapDataset.range(-(-size // batch)).map(load)
 
 
 def _sample_sequences(sequences: int, size: int) -> np.ndarray:

@@ -1,4 +1,4 @@
-"""Finds a corpus by name, path or URL, and lists its files.
+"""Finds a corpus by name, path or URL, and decides which of its files are read.
 
 A corpus is one of:
 
@@ -20,31 +20,42 @@ gets the next free one. Empty documents are skipped.
 
 from __future__ import annotations
 
-import glob
 import gzip
 import hashlib
 import os
 import platform
 import re
 import sysconfig
-from collections.abc import Sequence, Set
+from collections.abc import Callable, Sequence, Set
 from pathlib import Path
-from typing import Any, NamedTuple
 
-from jaxlab.data import hf_datasets
+from jaxlab.data import hf_datasets, walk
+from jaxlab.data import manifest as reasons
 from jaxlab.data.documents import CorpusFile
 from jaxlab.data.documents import Document as Document
 from jaxlab.data.documents import ReadOptions as ReadOptions
 from jaxlab.data.documents import read_file as read_file
+from jaxlab.data.manifest import Entry, Manifest
 from jaxlab.data.readers import RECORD_SUFFIXES, format_suffix, wrap_read_errors
 from jaxlab.data.report import Report
 from jaxlab.data.splits import assign_files
 from jaxlab.errors import UserError
 from jaxlab.storage import AnyPath, as_path, is_url
+from jaxlab.system import releases
 from jaxlab.system.files import absolute_path
 
 BUILTIN_CORPORA = ("stdlib", "pydocs", "linuxdocs")
-TEXT_SUFFIXES = frozenset(
+SUFFIXES_SINCE_0_9 = frozenset(
+    # Prose
+    ".adoc .asc .asciidoc .creole .dbk .dita .dj .docbook .latex .ltx .markdown .mdoc"
+    " .mdown .mdx .mediawiki .mkd .myst .pod .qmd .rdoc .rest .rmd .sgml .texi .texinfo"
+    " .textile .typ .wiki .xhtml"
+    # Source code
+    " .bash .cjs .clj .cs .cuh .cxx .dart .erl .ex .exs .f90 .hh .hs .jsx .kt .mjs .ml"
+    " .php .pl .pm .ps1 .scala .scss .svelte .swift .tsx .vue .zig .zsh".split()
+)
+"""Suffixes that a run of an earlier release must go on skipping."""
+TEXT_SUFFIXES = SUFFIXES_SINCE_0_9 | frozenset(
     ".txt .text .md .rst .org .tex .html .htm .xml .py .pyi .c .h .cc .cpp"
     " .hpp .cu .java .js .ts .go .rs .jl .r .rb .lua .sh .sql .css".split()
 )
@@ -62,35 +73,146 @@ READER_VERSION = 6
 DEBIAN_DOCS = Path("/usr/share/doc")
 
 
-class CorpusListing(NamedTuple):
-    """The files of a corpus, and the version that `corpus_version` describes."""
-
-    version: str
-    root: AnyPath  # document names are relative to it
-    files: Sequence[AnyPath]
-    ignored: Sequence[AnyPath] = ()  # in a saved dataset's folder, but not part of it
-
-    @property
-    def names(self) -> list[str]:
-        """The files' paths relative to `root`."""
-        return [_relative_name(file, self.root) for file in self.files]
+def find_corpus(corpus: str, release: str = releases.CURRENT) -> Manifest:
+    """Returns the manifest of a corpus of text, as a run of `release` reads it."""
+    return select_text(list_entries(corpus, release), release)
 
 
-def list_files(corpus: str, validation: str | None = None) -> list[CorpusFile]:
-    """Returns the files of a corpus and its validation corpus, with their splits.
+def list_entries(corpus: str, release: str) -> Manifest:
+    """Walks a corpus once, whatever its files hold; raises UserError if it is missing.
 
-    A file of `validation` is never also a training file. If `validation` is given, the
-    files of `corpus` that are named as a validation split are not used. If `corpus` and
-    `validation` are the same, as in `jaxlab eval`, all files are held out.
+    The manifest skips only what is hidden or no readable file.
+    """
+    if corpus == "stdlib":
+        return _find_stdlib()
+    if corpus == "pydocs":
+        return _find_debian_docs(corpus, "python3.*-doc/html/_sources", "python3-doc")
+    if corpus == "linuxdocs":
+        return _find_debian_docs(corpus, "linux-doc*/Documentation", apt="linux-doc")
+    if is_hub_dataset(corpus):
+        folder, commit = hf_datasets.fetch_dataset(corpus)
+        entries = walk.walk_folder(folder, follow_links=False)
+        return Manifest(corpus, folder, entries, "hub", commit)
+    path = as_path(corpus)
+    with wrap_read_errors(path):
+        return _list_path(corpus, path, release)
+
+
+def _list_path(corpus: str, path: AnyPath, release: str) -> Manifest:
+    if isinstance(path, Path):
+        if path.is_dir():
+            follow_links = not releases.is_before(release, "0.9")
+            entries = walk.walk_folder(path, follow_links)
+            return Manifest(corpus, path, entries, "folder")
+    elif (entries := walk.walk_bucket(path)) or not path.key:
+        return Manifest(corpus, path, entries, "folder")
+    # A local file may also be a pipe or a device.
+    if path.exists() if isinstance(path, Path) else path.is_file():
+        entry = walk.describe_file(path, path.parent)
+        return Manifest(corpus, path.parent, [entry], "file")
+    if matches := walk.match_glob(path):
+        return Manifest(corpus, *matches, "glob")
+    raise UserError(
+        f'no corpus "{corpus}": it is not a file, a folder, a matching glob'
+        f" or one of {', '.join(BUILTIN_CORPORA)}"
+    )
+
+
+def select_text(manifest: Manifest, release: str) -> Manifest:
+    """Skips the entries of `list_entries` that a run of `release` reads no text from.
 
     Raises:
-        UserError: a corpus is missing, or no file is left to train on.
+        UserError: a subfolder or a text file is unreadable, or no file is left.
     """
-    files = _describe_files(corpus, find_corpus(corpus))
+    if manifest.kind in ("folder", "hub"):
+        _check_readable(manifest.entries)
+        is_earlier = releases.is_before(release, "0.9")
+        manifest = manifest.skip(lambda entry: _check_name(entry.path, is_earlier))
+        if not manifest.used:
+            raise _explain_no_text(manifest)
+    if manifest.kind not in ("folder", "glob"):
+        return manifest
+    files = [entry.path for entry in manifest.used]
+    with wrap_read_errors(manifest.root):
+        is_whole = manifest.kind == "folder"
+        kept = set(hf_datasets.select_files(manifest.root, files, is_whole))
+    return manifest.skip(lambda x: "" if x.path in kept else reasons.OUTSIDE_DATASET)
+
+
+def _check_name(file: AnyPath, is_earlier_release: bool) -> str:
+    """Returns the reason to skip a folder's file of this name; "" to read it."""
+    suffix = format_suffix(file)
+    if file.name in METADATA_FILES:
+        return reasons.METADATA
+    if suffix not in TEXT_SUFFIXES and suffix not in RECORD_SUFFIXES:
+        return reasons.OTHER_SUFFIX
+    if is_earlier_release and suffix in SUFFIXES_SINCE_0_9:
+        return reasons.LATER_SUFFIX
+    return ""
+
+
+def _is_surely_text(file: AnyPath) -> bool:
+    """Returns whether every release reads a folder's file of this name."""
+    return not _check_name(file, is_earlier_release=True)
+
+
+def _check_readable(entries: Sequence[Entry]) -> None:
+    for entry in entries:
+        if entry.error and (entry.is_folder or _is_surely_text(entry.path)):
+            raise UserError(f"cannot read {entry.path}: {entry.error}")
+
+
+def _explain_no_text(manifest: Manifest) -> UserError:
+    skipped = [line.strip() for line in reasons.format_totals(manifest)][1:]
+    return UserError(
+        f"no text files in the folder {manifest.corpus}: "
+        f"{'; '.join(skipped) or 'it is empty'}; use a glob such as"
+        f" '{manifest.root / '**/*'}' to read files of any suffix"
+    )
+
+
+def corpus_version(corpus: str, release: str = releases.CURRENT) -> str:
+    """Returns `compute_version` of a corpus; raises UserError if it is missing."""
+    return compute_version(find_corpus(corpus, release))
+
+
+def compute_version(manifest: Manifest) -> str:
+    """Returns a string that changes when the used files of a corpus do.
+
+    It is the interpreter or package version for a built-in corpus, the commit of a Hub
+    dataset, and otherwise a digest of file names, sizes and modification times (in a
+    bucket, entity tags).
+    """
+    if manifest.origin is not None:
+        return manifest.origin
+    digest = hashlib.sha256()
+    for entry in manifest.used:
+        digest.update(os.fsencode(f"{entry.name}\0{entry.size}\0{entry.stamp}\0"))
+    return digest.hexdigest()[:16]
+
+
+def has_records(manifest: Manifest) -> bool:
+    """Returns whether any used file holds one document per record."""
+    return any(format_suffix(entry.path) in RECORD_SUFFIXES for entry in manifest.used)
+
+
+def list_files(
+    manifest: Manifest, validation: Manifest | None = None
+) -> list[CorpusFile]:
+    """Returns the used files of a corpus and its validation corpus, with their splits.
+
+    A file of `validation` is never also a training file. If `validation` is given, the
+    files of the corpus that are named as a validation split are not used. If both are
+    the same corpus, as in `jaxlab eval`, all files are held out.
+
+    Raises:
+        UserError: no file is left to train on.
+    """
+    files = _describe_files(manifest)
     if validation is not None:
-        if absolute_name(validation) == absolute_name(corpus):
+        if absolute_name(validation.corpus) == absolute_name(manifest.corpus):
             return [file._replace(split="eval") for file in files]
-        held_out = _describe_files(validation, find_corpus(validation))
+        held_out = _describe_files(validation)
         held_out = [f for f in held_out if f.split == "eval"] or held_out
         taken = {_identify(file.path) for file in held_out}
         files = [
@@ -100,20 +222,31 @@ def list_files(corpus: str, validation: str | None = None) -> list[CorpusFile]:
         ] + [file._replace(split="eval") for file in held_out]
     if not any(file.split in (None, "train") for file in files):
         raise UserError(
-            f"the corpus {corpus} has only validation and test files, which are never"
-            " trained on: name a training file, and another one for --data.validation"
+            f"the corpus {manifest.corpus} has only validation and test files, which"
+            " are never trained on: name a training file, and another one for"
+            " --data.validation"
         )
     return files
 
 
-def _describe_files(corpus: str, source: CorpusListing) -> list[CorpusFile]:
-    names = source.names
-    splits = [None] * len(names) if corpus in BUILTIN_CORPORA else assign_files(names)
+def _describe_files(manifest: Manifest) -> list[CorpusFile]:
+    entries = manifest.used
+    splits: list[str | None] = [None] * len(entries)
+    if manifest.kind != "built-in":
+        splits = assign_files([entry.name for entry in entries])
+    # Such files may be in a folder for another purpose, and need not stop its reading.
+    optional_suffixes = set(TABLE_SUFFIXES) if len(entries) > 1 else set()
+    if manifest.kind == "folder":
+        optional_suffixes |= SUFFIXES_SINCE_0_9
     return [
         CorpusFile(
-            file, name, split, len(names) > 1 and format_suffix(file) in TABLE_SUFFIXES
+            path=entry.path,
+            name=entry.name,
+            split=split,
+            optional=format_suffix(entry.path) in optional_suffixes,
+            size=entry.size,
         )
-        for file, name, split in zip(source.files, names, splits, strict=True)
+        for entry, split in zip(entries, splits, strict=True)
     ]
 
 
@@ -129,14 +262,8 @@ def _identify(file: AnyPath) -> object:
 def is_hub_dataset(corpus: str) -> bool:
     """Returns whether a corpus is on the Hub; `data/typo.csv` is a missing file."""
     path = Path(corpus)
-    is_file = _is_text(path) or path.suffix == ".bin"
+    is_file = _is_surely_text(path) or path.suffix == ".bin"
     return not is_file and hf_datasets.is_hub_dataset(corpus)
-
-
-def describe_ignored_files(corpus: str) -> list[str]:
-    """Returns a line for each file that is beside a saved dataset, and is not read."""
-    files = () if corpus in BUILTIN_CORPORA else find_corpus(corpus).ignored
-    return [f"left out: {file} is not part of the saved dataset" for file in files]
 
 
 def absolute_name(corpus: str) -> str:
@@ -158,120 +285,25 @@ def empty_error(corpus: str, report: Report) -> UserError:
     return UserError(f'the corpus "{corpus}" is empty: its files contain no text')
 
 
-def corpus_version(corpus: str) -> str:
-    """Returns a string that changes when the corpus does.
-
-    It is the interpreter or package version for a built-in corpus, the commit of a Hub
-    dataset, and otherwise a digest of file names, sizes and modification times (in a
-    bucket, entity tags).
-
-    Raises:
-        UserError: the corpus is missing.
-    """
-    return find_corpus(corpus).version
-
-
-def has_records(corpus: str) -> bool:
-    """Returns whether any file of the corpus holds one document per record."""
-    return corpus not in BUILTIN_CORPORA and any(
-        format_suffix(file) in RECORD_SUFFIXES for file in find_corpus(corpus).files
-    )
-
-
-def find_corpus(corpus: str) -> CorpusListing:
-    """Returns a corpus's files and version; raises UserError if it is missing."""
-    if corpus == "stdlib":
-        return _find_stdlib()
-    if corpus == "pydocs":
-        return _find_debian_docs(corpus, "python3.*-doc/html/_sources", "python3-doc")
-    if corpus == "linuxdocs":
-        return _find_debian_docs(corpus, "linux-doc*/Documentation", apt="linux-doc")
-    path = as_path(corpus)
-    commit = None
-    if is_hub_dataset(corpus):
-        path, commit = hf_datasets.fetch_dataset(corpus)
-    with wrap_read_errors(path):
-        root, matches = _find_files(corpus, path)
-        files = matches
-        if commit is None and matches != [path]:
-            files = hf_datasets.select_files(root, matches, whole=root == path)
-    ignored = sorted({*matches} - {*files}, key=str)
-    return CorpusListing(commit or _digest(root, files), root, files, ignored)
-
-
-def _find_files(corpus: str, path: AnyPath) -> tuple[AnyPath, Sequence[AnyPath]]:
-    """Returns the root folder and the files of a corpus given by path."""
-    if path.is_dir():
-        found = _walk(path) if isinstance(path, Path) else _walk_bucket(path)
-        files = [file for file in found if _is_text(file)]
-        if not files:
-            raise UserError(
-                f"no text files in the folder {corpus}: the supported suffixes are"
-                f" {', '.join([*RECORD_SUFFIXES, *sorted(TEXT_SUFFIXES)])}; use a glob"
-                f" such as '{corpus}/**/*' to read any file"
-            )
-        return path, files
-    if path.exists():
-        return path.parent, [path]
-    files = _match_glob(path)
-    if not files:
-        raise UserError(
-            f'no corpus "{corpus}": it is not a file, a folder, a matching glob'
-            f" or one of {', '.join(BUILTIN_CORPORA)}"
-        )
-    folders = os.path.commonprefix([str(file.parent).split("/") for file in files])
-    return as_path("/".join(folders) or ("/" if folders else ".")), files
-
-
-def _match_glob(pattern: AnyPath) -> list[AnyPath]:
-    """Returns the sorted files that match; wildcards skip hidden files."""
-    if isinstance(pattern, Path):
-        matches = map(Path, sorted(glob.glob(str(pattern), recursive=True)))
-        return [match for match in matches if match.is_file()]
-    if (wildcard := re.search(r"/[^/]*[*?[]", str(pattern))) is None:
-        return []
-    root = as_path(str(pattern)[: wildcard.start()])
-    rest = re.sub(r"\*\*$", "**/*", str(pattern)[wildcard.start() + 1 :])
-    return [
-        file
-        for file in sorted(root.glob(rest), key=str)
-        if file.is_file()
-        and (_is_hidden(rest) or not _is_hidden(_relative_name(file, root)))
-    ]
-
-
-def _walk_bucket(root: AnyPath) -> list[AnyPath]:
-    """Returns the non-hidden objects under a URL, in the order of `_walk`."""
-    return _match_glob(root / "**/*")
-
-
-def _is_hidden(name: str) -> bool:
-    return "/." in f"/{name}"
-
-
-def _relative_name(file: Any, root: AnyPath) -> str:
-    return file.relative_to(root).as_posix()
-
-
-def _find_stdlib() -> CorpusListing:
+def _find_stdlib() -> Manifest:
     root = Path(sysconfig.get_path("stdlib"))
     # Skip third-party packages, tests and codec tables.
     skip = {"site-packages", "dist-packages", "test", "tests", "idle_test", "encodings"}
-    files = [
-        file
-        for file in _walk(root, skip)
-        if file.suffix == ".py"
+
+    def is_source(file: AnyPath) -> bool:
         # Generated at build time, so they differ between machines.
-        and not file.name.startswith("_sysconfigdata")
-        and not file.parent.name.startswith("config-")
-    ]
-    if not files:
+        is_generated = file.name.startswith("_sysconfigdata")
+        is_generated |= file.parent.name.startswith("config-")
+        return file.suffix == ".py" and not is_generated
+
+    entries = _list_builtin(root, skip | {"__pycache__"}, is_source)
+    if not entries:
         raise UserError(f"the corpus stdlib is empty: no Python source below {root}")
     version = f"{platform.python_implementation()} {platform.python_version()}"
-    return CorpusListing(version, root, files)
+    return Manifest("stdlib", root, entries, "built-in", version)
 
 
-def _find_debian_docs(corpus: str, pattern: str, apt: str) -> CorpusListing:
+def _find_debian_docs(corpus: str, pattern: str, apt: str) -> Manifest:
     """Returns the .rst files of the newest installed version of a doc package."""
     roots = [root for root in DEBIAN_DOCS.glob(pattern) if root.is_dir()]
     if not roots:
@@ -279,13 +311,24 @@ def _find_debian_docs(corpus: str, pattern: str, apt: str) -> CorpusListing:
             f"the corpus {corpus} is not installed; run: sudo apt install {apt}"
         )
     root = max(roots, key=lambda root: [int(n) for n in re.findall(r"\d+", str(root))])
-    is_rst = re.compile(r"\.rst(\.txt)?(\.gz)?$").search
-    files = [file for file in _walk(root, {"translations"}) if is_rst(file.name)]
-    if not files:
+    rst = re.compile(r"\.rst(\.txt)?(\.gz)?$")
+    entries = _list_builtin(root, {"translations"}, lambda x: bool(rst.search(x.name)))
+    if not entries:
         raise UserError(f"the corpus {corpus} is empty: no .rst files below {root}")
+    manifest = Manifest(corpus, root, entries, "built-in")
     package = root.relative_to(DEBIAN_DOCS).parts[0]
-    version = _package_version(package) or _digest(root, files)
-    return CorpusListing(f"{package} {version}", root, files)
+    version = _package_version(package) or compute_version(manifest)
+    return manifest._replace(origin=f"{package} {version}")
+
+
+def _list_builtin(
+    root: Path, excluded: Set[str], is_member: Callable[[AnyPath], bool]
+) -> list[Entry]:
+    """Returns the files that define a built-in corpus; the others are no part of it."""
+    entries = walk.walk_folder(root, follow_links=False, excluded=excluded)
+    entries = [x for x in entries if x.is_folder or is_member(x.path)]
+    _check_readable(entries)
+    return [entry for entry in entries if not entry.skipped]
 
 
 def _package_version(package: str) -> str | None:
@@ -299,33 +342,3 @@ def _package_version(package: str) -> str | None:
     ):
         match = re.search(r"\((\S+)\)", file.readline())
     return match and match[1]
-
-
-def _walk(root: Path, skip: Set[str] = frozenset()) -> list[Path]:
-    """Returns the non-hidden files under `root`, sorted by relative path."""
-
-    def reraise(error: OSError) -> None:  # os.walk ignores errors by default
-        raise error
-
-    paths = []
-    for folder, folders, files in os.walk(root, onerror=reraise):
-        folders[:] = [f for f in folders if f not in skip and not f.startswith(".")]
-        paths += [Path(folder, file) for file in files if not file.startswith(".")]
-    return sorted(paths, key=lambda file: file.relative_to(root).as_posix())
-
-
-def _is_text(file: AnyPath) -> bool:
-    suffixes = {*TEXT_SUFFIXES, *RECORD_SUFFIXES}
-    return format_suffix(file) in suffixes and file.name not in METADATA_FILES
-
-
-def _digest(root: AnyPath, files: Sequence[AnyPath]) -> str:
-    digest = hashlib.sha256()
-    for file in files:
-        with wrap_read_errors(file):
-            status = file.stat()
-        name = _relative_name(file, root)
-        # A bucket's times have whole seconds, but its entity tags follow the content.
-        changed = getattr(status, "etag", None) or status.st_mtime_ns
-        digest.update(os.fsencode(f"{name}\0{status.st_size}\0{changed}\0"))
-    return digest.hexdigest()[:16]

@@ -28,7 +28,10 @@ class CorpusFile(NamedTuple):
     split: str | None = None
     """Its split: train, eval or test (unused); None: each document's name decides."""
     optional: bool = False
-    """Whether it is skipped, rather than rejected, if it has no usable column."""
+    """Whether it is skipped, rather than rejected, if it is not of its suffix's format
+    or has no usable column."""
+    size: int = 0
+    """In bytes, as the manifest lists it."""
 
 
 class ReadOptions(NamedTuple):
@@ -72,11 +75,21 @@ def read_file(
         UserError: the file is unreadable, or a record is malformed or too large.
     """
     report = Report() if report is None else report
-    with readers.wrap_read_errors(file.path):
-        if readers.format_suffix(file.path) in readers.RECORD_SUFFIXES:
-            yield from _read_records(file, options, report)
-        elif text := readers.read_text(file.path, options.encoding):
-            yield Document(file.name, text)
+    rows_before = report.rows
+    has_records = readers.format_suffix(file.path) in readers.RECORD_SUFFIXES
+    # A table in another encoding is still a table, which its owner wants to be read.
+    mismatch = readers.FormatError if has_records else readers.DecodingError
+    try:
+        with readers.wrap_read_errors(file.path):
+            if has_records:
+                yield from _read_records(file, options, report)
+            elif text := readers.read_text(file.path, options.encoding):
+                yield Document(file.name, text)
+    except mismatch as error:
+        # After a first good record, the file is data, and an error means corruption.
+        if not file.optional or report.rows > rows_before:
+            raise
+        report.skipped_files.append(f"left out: {error}")
 
 
 def _read_records(
@@ -92,7 +105,7 @@ def _read_records(
     is_arrow = readers.format_suffix(file.path) in (".parquet", ".arrow")
     unit = "row" if is_arrow else "line"
     number = 0
-    for count, record in enumerate(records):
+    for record in records:
         # The name decides the split, so records that share a line are numbered on.
         number = max(record.number, number + 1)
         if options.split_by_line:
@@ -110,11 +123,8 @@ def _read_records(
             error = _describe_preferences(row, options) or _MissingFieldError(
                 "column" if names else "field", options, names or row
             )
-            message = f"{file.path}{'' if names else f', {position}'}: {error}"
-            if count or not file.optional:
-                raise UserError(message)
-            report.skipped_files.append(f"left out: {message}")
-            return
+            where = file.path if names else f"{file.path}, {position}"
+            raise readers.FormatError(f"{where}: {error}")
         report.rows += 1
         report.add(notes, f"{file.name}, {position}")
         for text in texts:

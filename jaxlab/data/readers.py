@@ -57,6 +57,14 @@ _TOO_LARGE = "the record exceeds the limit of {:,} characters; split it into sev
 TOO_DEEP = f"the record is nested deeper than the limit of {MAX_DEPTH} levels"
 
 
+class FormatError(UserError):
+    """A file has something else than records of text, such as settings in JSON."""
+
+
+class DecodingError(UserError):
+    """A file is not in the expected encoding."""
+
+
 class Record(NamedTuple):
     """A record and its 1-based row number (line number for JSON)."""
 
@@ -145,6 +153,14 @@ def _detect_encoding(head: bytes) -> tuple[str, int]:
     return "utf-8", 0
 
 
+def is_binary(file: AnyPath) -> bool:
+    """Returns whether a file is binary, by git's rule of a zero byte near its start."""
+    with wrap_read_errors(file), _open_decompressed(file) as stream:
+        head = stream.read(8000)
+    codec, _ = _detect_encoding(head[:256])
+    return codec == "utf-8" and b"\0" in head  # UTF-16 and UTF-32 are full of them
+
+
 def stream_text(file: AnyPath, encoding: str | None = None) -> Iterator[str]:
     """Yields a file's decoded text in chunks, without the byte-order mark (BOM).
 
@@ -164,7 +180,7 @@ def stream_text(file: AnyPath, encoding: str | None = None) -> Iterator[str]:
             try:
                 yield decoder.decode(data, final=not data)
             except UnicodeDecodeError as error:
-                raise UserError(
+                raise DecodingError(
                     f"{file} is not {codec.upper()} at byte"
                     f" {offset - buffered + error.start}: convert it, or set its"
                     " encoding with --data.encoding (`jaxlab data`: --encoding), such"
@@ -303,7 +319,7 @@ def _read_json(
             if pos == len(text):
                 return
             near = text[max(pos, error.pos - 20) : error.pos + 20]
-            raise UserError(
+            raise FormatError(
                 f"{file}, line {line}: not JSON: {error.msg.removesuffix(' at')},"
                 f" near {near!r}"
             ) from None
@@ -322,7 +338,7 @@ def _make_record(value: object, size: int, file: AnyPath, line: int) -> Record:
     if isinstance(value, list) and all(isinstance(x, dict) for x in value):
         value = {"messages": value}
     if not isinstance(value, dict):
-        raise UserError(f"{file}, line {line}: not a JSON object")
+        raise FormatError(f"{file}, line {line}: not a JSON object")
     if size > MAX_RECORD_CHARACTERS:
         raise _too_large(file, f"line {line}")
     try:

@@ -10,8 +10,9 @@ from __future__ import annotations
 
 import dataclasses
 import itertools
+import re
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import Any
 
 import numpy as np
@@ -42,7 +43,7 @@ class Report:
     first: dict[str, str] = dataclasses.field(default_factory=dict)
     """The file and line at which each note first occurred."""
     skipped_files: list[str] = dataclasses.field(default_factory=list)
-    """A message for each file that has no usable column."""
+    """A message for each file that holds no text; it starts "left out: PATH"."""
 
     def add(self, notes: Iterable[str], where: str, count: int = 1) -> None:
         """Counts the notes on one record."""
@@ -96,6 +97,17 @@ class Report:
         yield from self.skipped_files[:3]
         if len(self.skipped_files) > 3:
             yield f"and {len(self.skipped_files) - 3} more files"
+
+
+def find_left_out(messages: Iterable[str], paths: Container[str]) -> set[str]:
+    """Returns those of `paths` that messages of `Report.skipped_files` name."""
+    left_out = set()
+    for message in messages:
+        text = message.removeprefix("left out: ")
+        # A path may itself contain the characters that end it, so take the longest.
+        starts = [text[: end.start()] for end in re.finditer("[ ,:]", text)]
+        left_out.update([start for start in starts if start in paths][-1:])
+    return left_out
 
 
 def format_example(

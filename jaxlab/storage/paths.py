@@ -7,7 +7,7 @@ import io
 import os
 import posixpath
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path, PurePosixPath
 from typing import Any, NamedTuple, TypeVar
 
@@ -41,12 +41,14 @@ class BucketPath:
     It has no `__fspath__`, so `open` and `Path` reject it instead of creating a local
     folder named `s3:`. A folder exists as long as it holds an object. Like
     `os.DirEntry`, a path from a listing answers `stat` and `is_file` from that listing.
+    A path from `fetch` is opened from memory.
     """
 
     scheme: str
     bucket: str
     key: str = ""
     _listed: ObjectStat | None = dataclasses.field(default=None, compare=False)
+    _content: bytes | None = dataclasses.field(default=None, compare=False)
 
     def __str__(self) -> str:
         return f"{self.scheme}://{self.bucket}/{self.key}".removesuffix("/")
@@ -150,6 +152,20 @@ class BucketPath:
         paths = self._walk() if rest or first == "**" else self.iterdir()
         return (p for p in paths if _matches(p.relative_to(self).parts, parts))
 
+    def list_objects(self) -> list["BucketPath"]:
+        """Returns the objects at any depth below this key, sorted, from one listing."""
+        objects = self.request(lambda c: c.list(self.key or None).collect())
+        folders = _find_folders(x["path"] for x in objects)
+        # An empty object may be a folder marker, whose final slash obstore drops.
+        files = [x for x in objects if x["size"] or x["path"] not in folders]
+        return list(self._to_paths({x["path"]: _to_stat(x) for x in files}))
+
+    def fetch(self) -> "BucketPath":
+        """Returns this path with the object's content, which one request downloads."""
+        is_empty = self._listed is not None and not self._listed.st_size
+        content = b"" if is_empty else self.read_bytes()
+        return dataclasses.replace(self, _content=content)
+
     def read_bytes(self) -> bytes:
         """Returns the object's content."""
         return self.request(lambda c: c.get(self.key).bytes().to_bytes())
@@ -162,7 +178,10 @@ class BucketPath:
         """Opens the object for reading by ranges; the file is seekable."""
         if mode not in ("r", "rt", "rb"):
             raise ValueError(f"cannot open {self} with mode {mode!r}; use write_bytes")
-        file = io.BufferedReader(_RangeReader(self / "."))
+        if self._content is None:
+            file = io.BufferedReader(_RangeReader(self / "."))
+        else:
+            file = io.BytesIO(self._content)
         return file if mode == "rb" else io.TextIOWrapper(file, encoding, **text)
 
     def mkdir(self, parents: bool = False, exist_ok: bool = False) -> None:
@@ -177,8 +196,7 @@ class BucketPath:
         objects = self.request(lambda c: c.list(self.key or None).collect())
         # An empty object may be a folder marker, whose final slash obstore drops.
         entries = {x["path"]: _to_stat(x) if x["size"] else None for x in objects}
-        folders = {str(p) for key in entries for p in PurePosixPath(key).parents[:-1]}
-        return self._to_paths(entries | dict.fromkeys(folders))
+        return self._to_paths(entries | dict.fromkeys(_find_folders(entries)))
 
     def _to_paths(self, entries: dict[str, Any]) -> Iterator["BucketPath"]:
         return (
@@ -228,6 +246,10 @@ def _to_stat(meta: dict[str, Any]) -> ObjectStat:
     # HEAD reports whole seconds, and a listing milliseconds.
     seconds = int(meta["last_modified"].timestamp())
     return ObjectStat(meta["size"], seconds * 10**9, (meta["e_tag"] or "").strip('"'))
+
+
+def _find_folders(keys: Iterable[str]) -> set[str]:
+    return {str(folder) for key in keys for folder in PurePosixPath(key).parents[:-1]}
 
 
 def _matches(parts: Sequence[str], pattern: Sequence[str]) -> bool:

@@ -1,27 +1,33 @@
 """Finding and reading corpora by name and by path, and their errors."""
 
 import gzip
+import itertools
 import json
 import os
 import re
 import tempfile
+import threading
 from pathlib import Path
 
 import pyarrow
 import pyarrow.parquet
 import pytest
 
-from jaxlab import storage
+from jaxlab import data, storage
 from jaxlab.data import corpora
 from jaxlab.data.corpora import Document, corpus_version
+from jaxlab.data.documents import CorpusFile
+from jaxlab.data.token_files import fetch, job
 from jaxlab.errors import UserError
 from tests.data.support.corpora import read_corpus
+from tests.support.faulty_proxy import FaultyProxy
+from tests.support.s3_server import loopback_environment
 
 
 def write(path, content="text"):
     path.parent.mkdir(parents=True, exist_ok=True)
-    data = content.encode() if isinstance(content, str) else content
-    path.write_bytes(gzip.compress(data) if path.suffix == ".gz" else data)
+    raw = content.encode() if isinstance(content, str) else content
+    path.write_bytes(gzip.compress(raw) if path.suffix == ".gz" else raw)
     return path
 
 
@@ -246,12 +252,74 @@ def test_a_corpus_in_a_bucket_reads_like_a_local_one(bucket, tmp_path):
         "/train/c.arrow",
     ):
         assert read(f"{root}{part}") == read(f"{tmp_path}{part}")
-    files = corpora.list_files(str(root), f"{root}/train/c.arrow")
+    validation = corpora.find_corpus(f"{root}/train/c.arrow")
+    files = corpora.list_files(corpora.find_corpus(str(root)), validation)
     assert [file.split for file in files] == ["train"] * 3 + ["test", "eval"]
     version = corpus_version(str(root))
     storage.write_text(root / "train notes.txt", "next")  # of the same size
     assert corpus_version(str(root)) != version
     assert f'no corpus "{root}/none"' in read_error(root / "none")
+
+
+class CountingProxy(FaultyProxy):
+    """Records requests, and holds the first sixteen downloads until all are open."""
+
+    def __init__(self, upstream):
+        super().__init__(upstream)
+        self.requests = []
+        self.tickets = itertools.count()
+        self.sixteen = threading.Barrier(16, timeout=60)
+
+    def choose_fault(self, method, path):
+        self.requests.append((method, path))
+        if "/pages/" in path and next(self.tickets) < 16:
+            self.sixteen.wait()
+
+
+@pytest.mark.slow
+@pytest.mark.requires("weed", "obstore")
+def test_small_objects_are_listed_once_and_downloaded_once_and_together(
+    bucket, s3_server, tmp_path, monkeypatch
+):
+    local = tmp_path / "book"
+    for number in range(100):
+        write(local / f"pages/{number}.mdx", f"page {number} " * number)
+    write(local / "pages/rows.jsonl.gz", '{"text": "one"}\n{"text": "two"}\n')
+    write(local / "pages/settings.json", "[1]")
+    write(local / "large.txt", "too large to fetch " * 100)
+    write(local / "logo.png")
+    write(local / ".git/objects/a.txt")
+    write(local / "pages/.draft.md")
+    root = storage.as_path(bucket) / "book"
+    for file in filter(Path.is_file, local.rglob("*")):
+        storage.copy_file(file, root / file.relative_to(local))
+    monkeypatch.setattr(job, "_PART_BYTES", 20_000)
+    monkeypatch.setattr(fetch, "_SMALL_FILE_BYTES", 1000)
+    options = {"eval_fraction": 0.2, "cache": tmp_path / "cache"}
+    expected = data.load(str(local), "bpe:300", **options)
+
+    with CountingProxy(s3_server.endpoint) as proxy:
+        for name, value in loopback_environment(proxy.endpoint).items():
+            monkeypatch.setenv(name, value)
+        assert root.is_dir()  # the first request of a process also checks the bucket
+        for downloads in 101, 0:  # the empty page needs none, and then all are cached
+            proxy.requests.clear()
+            tokens = data.load(str(root), "bpe:300", **options)
+            paths = [path for _, path in proxy.requests]
+            assert sum("list-type" in path for path in paths) == 1
+            assert sum("/pages/" in path for path in paths) == downloads
+            assert tokens.content_hash == expected.content_hash
+            assert tokens.meta["manifest"] == expected.meta["manifest"]
+    assert not proxy.sixteen.broken
+
+
+def test_only_a_few_objects_are_fetched_ahead(monkeypatch):
+    monkeypatch.setattr(storage.BucketPath, "read_bytes", lambda path: b"text")
+    numbers = iter(range(10_000))
+    files = (CorpusFile(storage.as_path(f"s3://a/{n}"), str(n)) for n in numbers)
+    fetched = itertools.islice(fetch.fetch_ahead(files), 200)
+    assert [int(file.name) for file in fetched] == list(range(200))
+    assert next(numbers) < 300
 
 
 # --------------------------------------------------------------- bad corpora
@@ -267,7 +335,7 @@ def test_decoding_error_names_file_and_byte(tmp_path):
 
 def test_missing_corpus_raises_before_iteration(tmp_path):
     with pytest.raises(UserError, match="it is not a file, a folder"):
-        corpora.list_files(str(tmp_path / "missing*"))
+        corpora.find_corpus(str(tmp_path / "missing*"))
     with pytest.raises(UserError, match='no corpus "wiki".* stdlib, pydocs, linuxdocs'):
         corpus_version("wiki")
 

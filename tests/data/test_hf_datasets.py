@@ -155,7 +155,8 @@ def test_without_the_extra_a_folder_is_read_and_a_name_is_rejected(monkeypatch):
     (folder / "README.md").write_text("Notes")
     tokens = data.load("saved", "chatml", cache="again")
     assert list_documents(tokens) == read_talks(make_talks())
-    assert "README.md is not part of" in "".join(data.describe_corpus(tokens))
+    lines = data.describe_corpus(tokens)
+    assert "not part of the saved dataset: README.md" in "".join(lines)
     (folder / "data.arrow").unlink()
     with pytest.raises(UserError, match=r"data\.arrow is missing"):
         read("saved")

@@ -260,7 +260,8 @@ def test_files_are_assigned_to_splits(names, expected):
 
 def test_validation_files_are_never_training_files(tmp_path):
     def assign(corpus, validation):
-        files = corpora.list_files(str(tmp_path / corpus), str(tmp_path / validation))
+        found = [corpora.find_corpus(str(tmp_path / x)) for x in (corpus, validation)]
+        files = corpora.list_files(*found)
         return [(file.name, file.split) for file in files]
 
     for name in "a", "b", "dev":
@@ -279,7 +280,9 @@ def test_cache_key_changes_only_with_the_choice_of_files(tmp_path):
     keys = []
     for name in "train", "validation", "eval":
         (tmp_path / f"{name}.jsonl").write_text(LINES)
-        keys.append(earlier_readers.reading_key(str(tmp_path)))
+        manifest = corpora.find_corpus(str(tmp_path))
+        assigned = [file.split for file in corpora.list_files(manifest)]
+        keys.append(earlier_readers.reading_key(manifest, None, assigned, ()))
     assert keys == [{}, {"reading": 2}, {"reading": 3}]
 
 

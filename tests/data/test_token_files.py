@@ -628,12 +628,14 @@ def test_the_script_prepares_and_reports(corpus, cache):
     command = ["scripts/prepare_data.py", corpus, "--cache", cache, "--verify"]
     result = run(*command, "--eval-fraction", "0.3")
     assert (result.returncode, result.stderr) == (0, "")
-    folder, train, held_out, vocabulary, start = result.stdout.splitlines()
+    folder, train, held_out, vocabulary, start, files = result.stdout.splitlines()
     tokens = open_tokens(folder)
     assert train == f"train: {len(tokens.train):,} tokens in 22 documents"
     assert held_out == f"eval: {len(tokens.eval):,} tokens in 8 documents"
     assert vocabulary == "vocabulary: 257"
     assert start == "starts with: 'document 0 says é'"
+    size = sum(file.stat().st_size for file in Path(corpus).iterdir())
+    assert files == f"files: 30 used ({size:,} bytes)"
 
 
 @pytest.mark.slow

@@ -127,11 +127,23 @@ def test_shards_give_the_batches_of_their_concatenation(layout):
     Path("web/prepare.py").write_text("# as in nanoGPT's folders")
     tokens = data.load("web")
     assert_same_batches(tokens, tokens._replace(train=IDS[:500], eval=IDS[500:]))
-    assert "not used: 1 held-out shards, such as test.bin" in data.describe_corpus(
-        tokens
-    )
+    summary = "\n".join(data.describe_corpus(tokens))
+    assert "files: 5 used" in summary
+    assert "of a split that is not used: test.bin" in summary
+    assert "not a token shard: prepare.py" in summary
     globs = data.load("web/web_train_*", validation="web/*_val_*.bin")
     assert globs.content_hash == tokens.content_hash
+
+
+@pytest.mark.parametrize("release", ["0.8", "0.9"])
+def test_a_split_of_shards_may_be_a_link(release):
+    write_shard("s/raw/first/0.bin", IDS[:400])
+    write_shard("elsewhere/0.bin", IDS[400:])
+    Path("s/train").symlink_to("raw/first")
+    Path("s/val").symlink_to("../elsewhere")
+    tokens = data.load("s", release=release)
+    assert np.array_equal(tokens.train, IDS[:400])
+    assert np.array_equal(tokens.eval, IDS[400:])
 
 
 def test_validation_is_never_trained_on():
@@ -438,6 +450,7 @@ def test_a_cache_in_a_bucket_gives_the_same_batches(bucket, pairs, encoded_parts
     assert isinstance(remote.train, ShardedArray)
     assert remote.content_hash == local.content_hash
     assert_same_batches(remote, local, length=64)
+    del local.meta["manifest"]  # a folder of token files is used without its text
     assert [*data.describe_corpus(remote, 64)] == [*data.describe_corpus(local, 64)]
     part = folder / "parts/00002.train.bin"
     storage.write_bytes(part, part.read_bytes()[::-1])

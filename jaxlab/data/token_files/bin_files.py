@@ -12,6 +12,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from jaxlab import storage
+from jaxlab.data.manifest import Manifest
 from jaxlab.data.sharded_array import Shard, ShardedArray, map_files
 from jaxlab.data.splits import SPLIT_KEYWORDS
 from jaxlab.errors import UserError
@@ -38,16 +39,13 @@ _SPLIT_BY_WORD = {
 }
 
 
-def find_in_folder(folder: storage.AnyPath) -> list[storage.AnyPath]:
+def find_in_folder(manifest: Manifest) -> list[storage.AnyPath]:
     """Returns the shards of a folder and its split subfolders; [] if it holds text.
 
     A stray `.bin` file does not make a folder of text one of shards: one file must be
     named as a training split or have a known header, or there must be no other files.
     """
-    entries = [path for path in folder.iterdir() if not path.name.startswith(".")]
-    for subfolder in [path for path in entries if path.name.lower() in _SPLIT_BY_WORD]:
-        if subfolder.is_dir():
-            entries += subfolder.iterdir()
+    entries = _list_top_entries(manifest)
     files = sorted((path for path in entries if path.suffix == ".bin"), key=str)
     others = [p for p in entries if p.suffix != ".bin" and "token" not in p.name]
     if not files or not others or any(get_split(file) == "train" for file in files):
@@ -55,6 +53,23 @@ def find_in_folder(folder: storage.AnyPath) -> list[storage.AnyPath]:
     size, head = _read_head(files[0])
     has_header = _parse_magic(head) in _LLMC_FORMATS or _has_offset_table(size, head)
     return files if has_header else []
+
+
+def _list_top_entries(manifest: Manifest) -> set[storage.AnyPath]:
+    """Returns the files and folders in a folder, and those in its split subfolders."""
+    paths = set()
+    for entry in manifest.entries:
+        top, *rest = entry.name.split("/")
+        if top.startswith("."):
+            continue
+        paths.add(manifest.root / top if rest else entry.path)
+        if top.lower() not in _SPLIT_BY_WORD:
+            continue
+        if len(rest) == 1:
+            paths.add(entry.path)
+        elif entry.is_folder and not rest:  # a link that the walk has not followed
+            paths.update(entry.path.iterdir())
+    return paths
 
 
 def check_suffix(path: storage.AnyPath) -> None:

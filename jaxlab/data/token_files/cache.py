@@ -5,13 +5,16 @@ from __future__ import annotations
 import json
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from jaxlab import storage
 from jaxlab.data import corpora, hub
+from jaxlab.data import manifest as reasons
 from jaxlab.data.chat import get_chat_template
+from jaxlab.data.manifest import Entry, Manifest, describe_skipped_text, format_totals
+from jaxlab.data.report import find_left_out
 from jaxlab.data.token_files import earlier_readers
 from jaxlab.data.token_files.folder import hash_json
 from jaxlab.data.token_files.job import is_complete, write_folder
@@ -20,6 +23,7 @@ from jaxlab.data.token_files.workers import Workers
 from jaxlab.data.tokenizer import Tokenizer, bos_ids, byte_tokenizer, load_tokenizer
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.system import logs
+from jaxlab.system.files import absolute_path
 
 logger = logs.get_logger(__name__)
 
@@ -84,17 +88,19 @@ def prepare(
         >>> tokens.tokenizer.decode(tokens.train[:12])
         'to be or not'
     """
+    check_eval_fraction(eval_fraction)
     entry = CacheEntry(
-        corpus,
+        corpora.find_corpus(corpus),
         tokenizer,
         eval_fraction=eval_fraction,
         text_field=text_field,
         cache=cache,
         encoding=encoding,
-        validation=validation,
+        validation=None if validation is None else corpora.find_corpus(validation),
         columns=columns,
     )
     folder = entry.fill(Workers(*hosts, ray))
+    entry.account_for_files(_read_meta(folder))
     if folder != entry.folder:  # a release's folder stays in use if it was right
         old = _read_meta(entry.folder)
         new = _read_meta(folder)
@@ -110,42 +116,55 @@ def prepare(
 
 
 class CacheEntry:
-    """The place of a corpus in the cache; the arguments are those of `load`."""
+    """The place of a corpus in the cache.
+
+    The arguments are those of `load`, with the manifests of `corpora.find_corpus` in
+    place of the corpora's names.
+    """
 
     def __init__(
         self,
-        corpus: str,
+        manifest: Manifest,
         tokenizer: str,
         *,
         eval_fraction: float,
         text_field: str,
         cache: str | storage.AnyPath | None,
         encoding: str | None,
-        validation: str | None,
+        validation: Manifest | None,
         columns: Sequence[str],
         split_by_line: bool = False,
     ):
-        check_eval_fraction(eval_fraction)
         self.tokenizer = resolved = resolve_tokenizer(tokenizer)
         self._columns = tuple(columns)
+        self._manifests = {"files": manifest}
+        if validation is not None and validation is not manifest:
+            self._manifests["validation files"] = validation
+        self._files = [
+            # Ray's workers have another working directory.
+            file._replace(path=_to_absolute(file.path))
+            for file in corpora.list_files(manifest, validation)
+        ]
+        splits = [file.split for file in self._files]
+        corpus = manifest.corpus
         key = {
             "format": _KEY_FORMAT,
             "corpus": corpora.absolute_name(corpus),
-            "version": corpora.corpus_version(corpus),
+            "version": corpora.compute_version(manifest),
             "tokenizer": getattr(resolved, "fingerprint", resolved),
             "eval_fraction": eval_fraction,
             "text_field": text_field,
-            **earlier_readers.reading_key(corpus, validation, self._columns),
+            **earlier_readers.reading_key(manifest, validation, splits, self._columns),
         }
         if not isinstance(resolved, int) and (start := bos_ids(resolved)):
             key["start"] = start
         if template := get_chat_template(resolved):
-            if corpora.has_records(corpus):  # which may be conversations
+            if corpora.has_records(manifest):  # which may be conversations
                 key["template"] = hash_json(template)
         if encoding is not None:
             key["encoding"] = encoding
         if validation is not None:
-            key["validation"] = [validation, corpora.corpus_version(validation)]
+            key["validation"] = [validation.corpus, corpora.compute_version(validation)]
         self._key = key
         label = re.sub(r"\W+", "-", f"{Path(corpus).name} {Path(tokenizer).stem}")
         self._label = label.strip("-")[-64:]
@@ -153,7 +172,7 @@ class CacheEntry:
         self._root = storage.as_path(root)
         self._split_by_line = split_by_line
         meta = _read_meta(self._locate(key))
-        key |= make_split_key(meta, corpus, validation, encoding, split_by_line)
+        key |= make_split_key(meta, self._files, encoding, split_by_line)
         self.folder = self._locate(key)
 
     def fill(self, workers: Workers, keep_outdated: bool = False) -> storage.AnyPath:
@@ -176,7 +195,9 @@ class CacheEntry:
         try:
             if not is_complete(folder):
                 reading = self._columns, self._split_by_line
-                write_folder(folder, key, self.tokenizer, *reading, workers)
+                write_folder(
+                    folder, key, self._files, self.tokenizer, *reading, workers
+                )
         except OSError as error:
             if folder != self.folder:
                 logger.warning(
@@ -191,8 +212,39 @@ class CacheEntry:
             ) from error
         return folder
 
+    def account_for_files(self, meta: Mapping[str, Any]) -> list[str]:
+        """Returns the manifests' totals, and warns if most of their text is skipped.
+
+        `meta` is the filled folder's meta.json, which names the files that held no
+        text. All else comes from the listing, and so is current for cached tokens too.
+        """
+        read = {str(file.path) for file in self._files if file.split != "test"}
+        left_out = find_left_out(meta.get("left_out", {}).get("files", ()), read)
+
+        def find_reason(entry: Entry) -> str:
+            path = str(_to_absolute(entry.path))
+            if path not in read:
+                return reasons.OTHER_SPLIT
+            if path in left_out:
+                return reasons.LEFT_OUT
+            return "" if entry.size else reasons.EMPTY
+
+        lines = []
+        for label, manifest in self._manifests.items():
+            manifest = manifest.skip(find_reason)
+            lines += format_totals(manifest, label)
+            if message := describe_skipped_text(manifest):
+                logger.warning(f"warning: {message}")
+        return lines
+
     def _locate(self, key: dict[str, Any]) -> storage.AnyPath:
         return self._root / f"{self._label}-{hash_json(key)[:12]}"
+
+
+def _to_absolute(path: storage.AnyPath) -> storage.AnyPath:
+    if isinstance(path, Path) and not path.is_absolute():
+        return absolute_path(path)
+    return path
 
 
 def _read_meta(folder: storage.AnyPath) -> dict[str, Any]:

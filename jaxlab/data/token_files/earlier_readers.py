@@ -14,24 +14,26 @@ from jaxlab.data.chat.layouts import parse_columns
 from jaxlab.data.documents import Document as Document
 from jaxlab.data.documents import ReadOptions as ReadOptions
 from jaxlab.data.documents import read_file as read_file
+from jaxlab.data.manifest import Manifest
 from jaxlab.data.readers import format_suffix
 from jaxlab.data.splits import V2_KEYWORDS, split_from_name
 
 
 def reading_key(
-    corpus: str, validation: str | None = None, columns: Sequence[str] = ()
+    manifest: Manifest,
+    validation: Manifest | None,
+    splits: Sequence[str | None],
+    columns: Sequence[str],
 ) -> dict[str, Any]:
     """Returns the entries of a token cache's key that depend on how files are read.
 
     If an earlier release read the same files into the same splits, the entries equal
-    those in that release's key, so that its cached token files are still found. The
-    arguments are those of `prepare`.
+    those in that release's key, so that its cached token files are still found.
+    `splits` are those of `corpora.list_files`, and `columns` is as in `prepare`.
     """
-    key: dict[str, Any] = {"reading": 2} if differs_from_v1_reader(corpus) else {}
-    if corpus not in corpora.BUILTIN_CORPORA:
-        splits = [file.split for file in corpora.list_files(corpus, validation)]
-        if splits != _assign_as_v2(corpus, validation):
-            key["reading"] = 3
+    key: dict[str, Any] = {"reading": 2} if differs_from_v1_reader(manifest) else {}
+    if manifest.kind != "built-in" and splits != _assign_as_v2(manifest, validation):
+        key["reading"] = 3
     if columns:
         key["columns"] = [f"{k}={v}" for k, v in sorted(parse_columns(columns).items())]
     return key
@@ -45,28 +47,26 @@ def is_outdated(meta: Mapping[str, Any]) -> bool:
     return has_responses and meta.get("reader", 0) < corpora.READER_VERSION
 
 
-def differs_from_v1_reader(corpus: str) -> bool:
+def differs_from_v1_reader(manifest: Manifest) -> bool:
     """Returns whether the first version of the reader produced other documents.
 
     It read a table as one document, and trained on validation splits.
     """
-    if corpus in corpora.BUILTIN_CORPORA:
+    if manifest.kind == "built-in":
         return False
-    source = corpora.find_corpus(corpus)
-    splits = {split_from_name(name, V2_KEYWORDS) for name in source.names}
-    tables = any(format_suffix(file) in corpora.TABLE_SUFFIXES for file in source.files)
+    entries = manifest.used
+    splits = {split_from_name(entry.name, V2_KEYWORDS) for entry in entries}
+    tables = any(format_suffix(x.path) in corpora.TABLE_SUFFIXES for x in entries)
     return tables or bool(splits & {"eval", "test"})
 
 
-def _assign_as_v2(corpus: str, validation: str | None) -> list[str | None]:
+def _assign_as_v2(manifest: Manifest, validation: Manifest | None) -> list[str | None]:
     """Returns the splits of `list_files` as release 0.2.0 assigned them."""
-    splits = [
-        split_from_name(x, V2_KEYWORDS) for x in corpora.find_corpus(corpus).names
-    ]
+    splits = [split_from_name(entry.name, V2_KEYWORDS) for entry in manifest.used]
     if "train" not in splits or not {"eval", "test"} & set(splits):
         splits = ["train"] * len(splits)
     if validation is not None:
-        held_out = ["eval"] * len(corpora.find_corpus(validation).files)
+        held_out = ["eval"] * len(validation.used)
         return [*("train" if x == "train" else "test" for x in splits), *held_out]
     rest = "train" if "eval" in splits else None
     return [split if split in ("eval", "test") else rest for split in splits]

@@ -4,7 +4,8 @@ One pass over the parts plans the split, a second trains BPE if that was request
 a third encodes. A task's result depends only on the corpus and is stored atomically in
 a work folder. Any number of processes can thus run the same job, and resume it.
 
-Conversations are rendered in the first pass only, which stores them for the others.
+Conversations are rendered, and a bucket's small files downloaded, in the first pass
+only. It stores their documents for the others, in one spool for each part.
 """
 
 from __future__ import annotations
@@ -17,10 +18,10 @@ import os
 import shutil
 import tempfile
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TextIO
 
 from jaxlab import storage
 from jaxlab.data import corpora, encode
@@ -29,14 +30,15 @@ from jaxlab.data.corpora import CorpusFile, Document
 from jaxlab.data.id_columns import TokenIds
 from jaxlab.data.report import Report
 from jaxlab.data.splits import name_hash, split_from_name
+from jaxlab.data.token_files import fetch, spool
 from jaxlab.data.token_files import folder as layout
-from jaxlab.data.token_files import spool
 from jaxlab.data.token_files.workers import RunTasks, Workers, open_workers
 from jaxlab.data.tokenizer import Tokenizer, load_tokenizer
 from jaxlab.errors import UserError
 from jaxlab.system.files import absolute_path
 
 _PART_BYTES = 2**25  # of source files; it determines the content hash, not the tokens
+_WORK_FORMAT = 2  # of the intermediate results
 _LARGE_TEXT_CHARACTERS = 2**21  # BPE takes a second, and likely fills its vocabulary
 
 
@@ -77,7 +79,7 @@ class _Job(NamedTuple):
     # Known after the first pass:
     cutoff: int | None = None  # see `_choose_cutoff`
     with_flags: bool = False
-    spooled: frozenset[str] = frozenset()  # names in the work folder
+    spooled: Sequence[frozenset[int]] = ()  # for each part, indices of its files
 
     @property
     def split_by(self) -> str:
@@ -87,7 +89,8 @@ class _Job(NamedTuple):
     @property
     def work(self) -> storage.AnyPath:
         """The folder of intermediate results, which no other reader shares."""
-        name = f".{self.folder.name}.{corpora.READER_VERSION}.{self.split_by}.work"
+        reader = f"{corpora.READER_VERSION}.{self.split_by}"
+        name = f".{self.folder.name}.{reader}.{_WORK_FORMAT}.work"
         return self.folder.with_name(name)
 
 
@@ -101,16 +104,14 @@ def is_complete(folder: storage.AnyPath) -> bool:
 def write_folder(
     folder: storage.AnyPath,
     key: dict[str, Any],
+    files: Sequence[CorpusFile],
     tokenizer: Tokenizer | int,
     columns: tuple[str, ...],
     split_by_line: bool,
     workers: Workers,
 ) -> None:
-    """Writes the token files of the corpus that the cache `key` describes."""
-    validation = key["validation"][0] if "validation" in key else None
-    if validation is not None:  # Ray's workers have another working directory
-        validation = corpora.absolute_name(validation)
-    parts = _group_files(corpora.list_files(key["corpus"], validation))
+    """Writes the token files of a corpus's `files`, which the cache `key` describes."""
+    parts = _group_files(files)
     folder = absolute_path(folder) if isinstance(folder, Path) else folder
     given = None if isinstance(tokenizer, int) else _PortableTokenizer(tokenizer)
     job = _Job(folder, key, columns, split_by_line, parts, given)
@@ -155,7 +156,7 @@ def _group_files(files: Sequence[CorpusFile]) -> list[list[CorpusFile]]:
             parts.append([])
             size = 0
         parts[-1].append(file)
-        size += file.path.stat().st_size
+        size += file.size
     return parts
 
 
@@ -168,11 +169,9 @@ def _run_passes(
     scans = run_tasks(scan_part, num_parts, "reading")
     report = Report()
     totals = Counter()
-    spooled = set()
     for scan in scans:
         report.merge(Report.from_json(scan["report"]))
         totals.update(scan["counts"])
-        spooled.update(scan["spooled"])
 
     corpus = job.key["corpus"]
     splits = {file.split or "train" for file in itertools.chain(*job.parts)}
@@ -180,7 +179,6 @@ def _run_passes(
     needed_split = "train" if "train" in splits else "eval"
     if not totals[needed_split]:
         raise corpora.empty_error(corpus, report)
-    report.skipped_files += corpora.describe_ignored_files(corpus)
 
     if "eval" in splits:
         cutoff = None
@@ -191,7 +189,7 @@ def _run_passes(
     job = job._replace(
         cutoff=cutoff,
         with_flags=totals["conversations"] > 0,
-        spooled=frozenset(spooled),
+        spooled=[frozenset(scan["spooled"]) for scan in scans],
     )
 
     tokenizer = job.tokenizer
@@ -271,8 +269,8 @@ def _make_read_options(job: _Job) -> corpora.ReadOptions:
     return corpora.ReadOptions(field, encoding, render, job.columns, job.split_by_line)
 
 
-def _name_spool(file: CorpusFile) -> str:
-    return f"{layout.hash_json([file.name, file.split])[:16]}.jsonl"
+def _locate_spool(job: _Job, number: int) -> storage.AnyPath:
+    return job.work / layout.format_part_name(number, "spool.jsonl")
 
 
 def _scan_part(job: _Job, number: int) -> dict[str, Any]:
@@ -281,25 +279,26 @@ def _scan_part(job: _Job, number: int) -> dict[str, Any]:
     report = Report()
     counts = Counter()
     extremes: dict[str, list[int]] = {}
-    spooled: list[str] = []
+    spooled: list[int] = []
 
-    def read_file(file: CorpusFile) -> Iterator[Document]:
+    def read_file(index: int, file: CorpusFile, output: TextIO) -> Iterator[Document]:
         if file.split == "test":
             return corpora.read_file(file, options)
         documents = corpora.read_file(file, options, report)
         first = list(itertools.islice(documents, 1))
         documents = itertools.chain(first, documents)
-        if not first or not isinstance(first[0].text, Conversation):
-            return documents  # text is read again as fast as a copy would be
-        spooled.append(_name_spool(file))
-        return spool.write_through(job.work / spooled[-1], documents)
+        has_conversations = any(isinstance(x.text, Conversation) for x in first)
+        if not (has_conversations or fetch.is_small_object(file)):
+            return documents  # it is read again as fast as a copy would be
+        spooled.append(index)
+        return spool.write_through(output, documents)
 
-    def read() -> Iterator[Document]:
-        for file in job.parts[number]:
+    def read(output: TextIO) -> Iterator[Document]:
+        for index, file in enumerate(fetch.fetch_ahead(job.parts[number])):
             is_used = file.split != "test"
             is_usual = split_from_name(file.name) in (None, "train")
             kind = "usual" if is_usual else "other"
-            for document in read_file(file):
+            for document in read_file(index, file, output):
                 counts[file.split or "train"] += 1
                 counts["characters"] += len(document.text)
                 counts["conversations"] += is_used and encode.has_loss_mask(document[1])
@@ -309,8 +308,9 @@ def _scan_part(job: _Job, number: int) -> dict[str, Any]:
                     extremes[kind] = [min(hashes), max(hashes)]
                 yield document
 
-    for _ in encode.show_progress(read(), "reading"):
-        pass
+    with spool.create(_locate_spool(job, number)) as output:
+        for _ in encode.show_progress(read(output), "reading"):
+            pass
     return {
         "counts": counts,
         "extremes": extremes,
@@ -336,21 +336,35 @@ def _choose_cutoff(scans: Sequence[dict[str, Any]], fraction: float) -> int | No
     return min(max(round(fraction * 2**64), lowest + 1), highest)
 
 
-def _read_labeled(
-    job: _Job, files: Sequence[CorpusFile], label: str
-) -> Iterator[tuple[str | None, Document]]:
-    """Yields documents with their splits, for `encode.write_documents`."""
+def _read_part(
+    job: _Job, number: int
+) -> Iterator[tuple[CorpusFile, Iterator[Document]]]:
+    """Yields a part's used files after the first pass, each with its documents."""
     options = _make_read_options(job)
+    spooled = job.spooled[number]
+    with contextlib.ExitStack() as stack:
+        lines = iter(())
+        if spooled:
+            lines = stack.enter_context(_locate_spool(job, number).open("rb"))
+        for index, file in enumerate(job.parts[number]):
+            if index in spooled:
+                yield file, spool.read_next_file(lines)
+            elif file.split != "test":
+                yield file, corpora.read_file(file, options)
+
+
+def _read_labeled(
+    job: _Job, numbers: Iterable[int], label: str
+) -> Iterator[tuple[str | None, Document]]:
+    """Yields these parts' documents with their splits, for `encode.write_documents`."""
     split: str | None = None
 
     def read() -> Iterator[Document]:
         nonlocal split
-        for file in (file for file in files if file.split != "test"):
-            split = file.split
-            if (name := _name_spool(file)) in job.spooled:
-                yield from spool.read_documents(job.work / name)
-            else:
-                yield from corpora.read_file(file, options)
+        for number in numbers:
+            for file, documents in _read_part(job, number):
+                split = file.split
+                yield from documents
 
     for document in encode.show_progress(read(), label):
         if split is None and job.cutoff is not None:
@@ -360,8 +374,7 @@ def _read_labeled(
 
 
 def _train_bpe(characters: int, job: _Job, _: int) -> dict[str, str]:
-    files = [file for part in job.parts for file in part]
-    documents = _read_labeled(job, files, "training BPE")
+    documents = _read_labeled(job, range(len(job.parts)), "training BPE")
     fraction = job.key["eval_fraction"]
     vocab = job.key["tokenizer"]
     tokenizer = encode.fit_bpe(documents, fraction, characters, vocab)
@@ -371,7 +384,7 @@ def _train_bpe(characters: int, job: _Job, _: int) -> dict[str, str]:
 def _encode_part(job: _Job, number: int) -> dict[str, Any]:
     """Stores a part's token files, and returns their counts and checksums."""
     assert job.tokenizer is not None
-    documents = _read_labeled(job, job.parts[number], "encoding")
+    documents = _read_labeled(job, [number], "encoding")
     work = job.work if isinstance(job.work, Path) else None
     with tempfile.TemporaryDirectory(dir=work, ignore_cleanup_errors=True) as temporary:
         stats = encode.write_documents(

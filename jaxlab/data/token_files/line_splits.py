@@ -7,10 +7,11 @@ so the token files of those releases stay in use for such corpora.
 
 import contextlib
 import itertools
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
-from jaxlab.data import corpora, readers
+from jaxlab.data import readers
+from jaxlab.data.documents import CorpusFile
 from jaxlab.errors import UserError
 from jaxlab.storage import AnyPath
 
@@ -21,8 +22,7 @@ _CHECKED_RECORDS = 100
 
 def make_split_key(
     meta: Mapping[str, Any],
-    corpus: str,
-    validation: str | None,
+    corpus_files: Sequence[CorpusFile],
     encoding: str | None,
     by_line: bool,
 ) -> dict[str, str]:
@@ -30,8 +30,7 @@ def make_split_key(
 
     Args:
         meta: the meta.json of the usual folder; empty if there is none yet.
-        corpus: as in `prepare`.
-        validation: as in `prepare`.
+        corpus_files: the result of `corpora.list_files`.
         encoding: as in `prepare`.
         by_line: whether the split of jaxlab 0.7 is requested.
     """
@@ -40,7 +39,7 @@ def make_split_key(
         return {}
     files = [
         file.path
-        for file in corpora.list_files(corpus, validation)
+        for file in corpus_files
         if file.split is None
         and readers.format_suffix(file.path) in readers.JSON_SUFFIXES
     ]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import glob
+import functools
 import json
 from collections.abc import Callable, Sequence
 from fractions import Fraction
@@ -13,6 +13,7 @@ import numpy as np
 from jaxlab import storage
 from jaxlab.data import corpora
 from jaxlab.data.chat import get_chat_template
+from jaxlab.data.manifest import NOT_A_SHARD, OTHER_SPLIT, Manifest, format_totals
 from jaxlab.data.readers import wrap_read_errors
 from jaxlab.data.token_files import bin_files
 from jaxlab.data.token_files.cache import (
@@ -23,7 +24,9 @@ from jaxlab.data.token_files.cache import (
 from jaxlab.data.token_files.folder import MixedCorpus, Tokens, hash_json, open_tokens
 from jaxlab.data.token_files.workers import Workers
 from jaxlab.data.tokenizer import Tokenizer, bos_ids
+from jaxlab.data.walk import describe_file
 from jaxlab.errors import ConfigError, UserError
+from jaxlab.system import releases
 
 
 class _Options(NamedTuple):
@@ -38,6 +41,15 @@ class _Options(NamedTuple):
     verify: bool = False
     keep_outdated: bool = False
     split_by_line: bool = False
+    release: str = releases.CURRENT
+
+
+class _Source(NamedTuple):
+    """A corpus that has been found; with neither field set, a folder of token files."""
+
+    corpus: str
+    text: Manifest | None = None
+    shards: Manifest | None = None
 
 
 def load(
@@ -57,6 +69,7 @@ def load(
     keep_outdated: bool = False,
     before_bpe: Callable[[int], None] | None = None,
     split_by_line: bool = False,
+    release: str = releases.CURRENT,
 ) -> Tokens:
     """Opens a corpus as tokens, and tokenizes it first if it is text.
 
@@ -83,6 +96,8 @@ def load(
             a large text, to start work for the cores that this leaves idle.
         split_by_line: put all JSON records of one line into the same split, as a run
             that began with jaxlab 0.7 or earlier must.
+        release: read those files of a folder that this release of jaxlab read, such as
+            "0.8", as a run that began with it must.
 
     Raises:
         UserError: a corpus cannot be read, or was written with another tokenizer.
@@ -97,15 +112,29 @@ def load(
     """
     check_eval_fraction(eval_fraction)
     fractions = _parse_mix(mix)
-    reading = eval_fraction, text_field, encoding, tuple(columns)
-    workers = Workers(*hosts, ray, before_bpe)
-    options = _Options(*reading, cache, workers, verify, keep_outdated, split_by_line)
-    tokens = _load_corpus(corpus, tokenizer, validation, options)
-    mixed = tuple(
-        MixedCorpus(name, fraction, _load_alike(name, tokens, options, validation))
-        for name, fraction in fractions
+    options = _Options(
+        eval_fraction=eval_fraction,
+        text_field=text_field,
+        encoding=encoding,
+        columns=tuple(columns),
+        cache=cache,
+        workers=Workers(*hosts, ray, before_bpe),
+        verify=verify,
+        keep_outdated=keep_outdated,
+        split_by_line=split_by_line,
+        release=release,
     )
-    return tokens._replace(meta=tokens.meta | {"mix": mixed}) if mixed else tokens
+    find_source = functools.cache(lambda name: _find_source(name, release))
+    source = find_source(corpus)
+    held_out = None if validation is None else find_source(validation)
+    tokens = _load_corpus(source, tokenizer, held_out, options)
+    mixed = []
+    for name, fraction in fractions:
+        other = _load_alike(find_source(name), tokens, options, held_out)
+        mixed.append(MixedCorpus(name, fraction, other))
+    if not mixed:
+        return tokens
+    return tokens._replace(meta=tokens.meta | {"mix": tuple(mixed)})
 
 
 def _parse_mix(mix: Sequence[str]) -> list[tuple[str, Fraction]]:
@@ -130,41 +159,53 @@ def _parse_mix(mix: Sequence[str]) -> list[tuple[str, Fraction]]:
     return fractions
 
 
+def _find_source(corpus: str, release: str) -> _Source:
+    """Walks a corpus once, and decides whether it holds text or tokens."""
+    if _is_token_folder(corpus):
+        return _Source(corpus)
+    manifest = corpora.list_entries(corpus, release)
+    with wrap_read_errors(manifest.root):
+        shards = _select_shards(manifest)
+    if shards is not None:
+        return _Source(corpus, shards=shards)
+    return _Source(corpus, text=corpora.select_text(manifest, release))
+
+
 def _load_corpus(
-    corpus: str, tokenizer: str, validation: str | None, options: _Options
+    source: _Source, tokenizer: str, validation: _Source | None, options: _Options
 ) -> Tokens:
-    if files := _find_shards(corpus):
-        held_out = _find_shards(validation) if validation else []
-        tokens = _open_shards(corpus, files, held_out, validation, tokenizer, options)
-        validation = None if held_out else validation
-    elif _is_token_folder(corpus):
-        tokens = _open_folder(corpus, tokenizer, options)
-    elif validation and (_find_shards(validation) or _is_token_folder(validation)):
-        tokens = _tokenize(corpus, tokenizer, None, options)
+    if source.shards is not None:
+        tokens = _open_shards(source.shards, validation, tokenizer, options)
+        if validation is not None and validation.shards is not None:
+            return tokens
+    elif source.text is None:
+        tokens = _open_folder(source.corpus, tokenizer, options)
+    elif validation is not None and validation.text is not None:
+        return _tokenize(source.text, tokenizer, validation.text, options)
     else:
-        return _tokenize(corpus, tokenizer, validation, options)
-    return _replace_eval(tokens, validation, options) if validation else tokens
+        tokens = _tokenize(source.text, tokenizer, None, options)
+    return tokens if validation is None else _replace_eval(tokens, validation, options)
 
 
 def _load_alike(
-    corpus: str, main: Tokens, options: _Options, validation: str | None = None
+    source: _Source, main: Tokens, options: _Options, validation: _Source | None = None
 ) -> Tokens:
     """Loads a further corpus with the tokenizer of `main`."""
     tokenizer = main.meta.get("tokenizer_source", main.meta["location"])
-    tokens = _load_corpus(corpus, tokenizer, validation, options)
+    tokens = _load_corpus(source, tokenizer, validation, options)
     if tokens.tokenizer.fingerprint != main.tokenizer.fingerprint:
         raise UserError(
-            f"{corpus} was tokenized with another tokenizer than"
+            f"{source.corpus} was tokenized with another tokenizer than"
             f" {main.meta['location']}: tokenize both with the same one"
         )
     return tokens
 
 
 def _tokenize(
-    corpus: str, tokenizer: str, validation: str | None, options: _Options
+    manifest: Manifest, tokenizer: str, validation: Manifest | None, options: _Options
 ) -> Tokens:
     entry = CacheEntry(
-        corpus,
+        manifest,
         tokenizer,
         eval_fraction=options.eval_fraction,
         text_field=options.text_field,
@@ -176,6 +217,7 @@ def _tokenize(
     )
     folder = entry.fill(options.workers, options.keep_outdated)
     tokens = open_tokens(folder, verify=options.verify)
+    tokens.meta["manifest"] = entry.account_for_files(tokens.meta)
     if isinstance(entry.tokenizer, int):  # BPE that was trained on this corpus
         return tokens
     # The cache labels further corpora by it.
@@ -250,30 +292,38 @@ def _list_unused(
     ]
 
 
-def _find_shards(corpus: str) -> list[storage.AnyPath]:
-    """Returns the corpus's `.bin` shards; [] if it is of another kind."""
-    if corpus in corpora.BUILTIN_CORPORA or _is_token_folder(corpus):
-        return []
-    path = storage.as_path(corpus)
-    with wrap_read_errors(path):
-        if path.is_dir():
-            return bin_files.find_in_folder(path)
-    bin_files.check_suffix(path)
-    if not (corpus.endswith(".bin") or glob.has_magic(corpus)):
-        return []
-    files = [file.path for file in corpora.list_files(corpus)]
-    return files if all(file.suffix == ".bin" for file in files) else []
+def _select_shards(manifest: Manifest) -> Manifest | None:
+    """Returns a manifest that uses only `.bin` shards; None for a corpus of text."""
+    if manifest.kind == "folder":
+        shards = bin_files.find_in_folder(manifest)
+    elif manifest.kind in ("file", "glob"):
+        bin_files.check_suffix(storage.as_path(manifest.corpus))
+        shards = [entry.path for entry in manifest.used]
+        if any(file.suffix != ".bin" for file in shards):
+            return None
+    else:
+        return None
+    if not shards:
+        return None
+    # A split's folder may be a link that the walk has not followed.
+    entries = {entry.path: entry for entry in manifest.entries}
+    used = [describe_file(file, manifest.root) for file in shards]
+    for file in shards:
+        entries.pop(file, None)
+        entries.pop(file.parent, None)
+    others = manifest._replace(entries=[*entries.values()]).skip(lambda _: NOT_A_SHARD)
+    return manifest._replace(entries=[*used, *others.entries])
 
 
 def _open_shards(
-    corpus: str,
-    files: list[storage.AnyPath],
-    validation_files: list[storage.AnyPath],
-    validation: str | None,
-    tokenizer: str,
-    options: _Options,
+    manifest: Manifest, validation: _Source | None, tokenizer: str, options: _Options
 ) -> Tokens:
     """Opens `.bin` shards, which are split by their names or else by position."""
+    corpus = manifest.corpus
+    files = [entry.path for entry in manifest.used]
+    validation_files = []
+    if validation is not None and validation.shards is not None:
+        validation_files = [entry.path for entry in validation.shards.used]
     parent = files[0].parent
     if files[0].with_suffix(".flags").exists():
         raise UserError(
@@ -304,8 +354,7 @@ def _open_shards(
         train, held_out = train.split(len(train) - size)
     notes = _list_unused(options, ("text_field", "encoding", "columns"), {})
     used = {*train_files, *eval_files}
-    if unused := [file.name for file in files if file.resolve() not in used]:
-        notes.append(f"not used: {len(unused):,} held-out shards, such as {unused[0]}")
+    manifest = manifest.skip(lambda x: "" if x.path.resolve() in used else OTHER_SPLIT)
     splits = {"train": train, "eval": held_out}
     meta = {
         "location": corpus,
@@ -314,6 +363,7 @@ def _open_shards(
         "tokens": {split: len(ids) for split, ids in splits.items()},
         "shards": {split: len(ids.shards) for split, ids in splits.items()},
         "content": {split: bin_files.hash_ids(ids) for split, ids in splits.items()},
+        "manifest": list(format_totals(manifest)),
         "notes": notes,
     }
     return Tokens(train, held_out, resolved, meta)
@@ -331,7 +381,7 @@ def _split_shards(
     return train, held_out
 
 
-def _replace_eval(tokens: Tokens, validation: str, options: _Options) -> Tokens:
+def _replace_eval(tokens: Tokens, validation: _Source, options: _Options) -> Tokens:
     """Evaluates on all of another corpus, which is read into memory."""
     other = _load_alike(validation, tokens, options)
     if other.meta["content"]["train"] == tokens.meta["content"]["train"]:
@@ -343,6 +393,9 @@ def _replace_eval(tokens: Tokens, validation: str, options: _Options) -> Tokens:
     meta["flags"] = {"train": tokens.flags("train"), "eval": flags}
     meta["content"] = meta["content"] | {"eval": hash_json(other.meta["content"])}
     meta["tokens"] = {"train": len(tokens.train), "eval": len(ids)}
+    totals = [f"validation {line}" for line in other.meta.get("manifest", ())[:1]]
+    details = other.meta.get("manifest", ())[1:]
+    meta["manifest"] = [*meta.get("manifest", ()), *totals, *details]
     for unit in {"documents", "shards"} & meta.keys():
         meta[unit] = {"train": meta[unit]["train"]}
     if len(tokens.eval):

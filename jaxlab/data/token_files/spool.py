@@ -1,10 +1,16 @@
-"""Caches rendered conversations on disk, so that tokenizing parses each only once."""
+"""Stores documents during tokenizing, so that costly files are read only once.
 
+A spool has a JSON line for each document of some files, and an empty line after each
+file's last one.
+"""
+
+import contextlib
+import itertools
 import json
 import tempfile
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, TextIO
 
 import numpy as np
 
@@ -14,25 +20,31 @@ from jaxlab.data.documents import Document
 from jaxlab.data.id_columns import TokenIds
 
 
-def write_through(
-    path: storage.AnyPath, documents: Iterable[Document]
-) -> Iterator[Document]:
-    """Yields the documents, and stores them atomically after the last one."""
+@contextlib.contextmanager
+def create(path: storage.AnyPath) -> Iterator[TextIO]:
+    """Yields a new spool, and stores it atomically at the end unless it is empty."""
     work = path.parent if isinstance(path, Path) else None
     with tempfile.TemporaryDirectory(dir=work, ignore_cleanup_errors=True) as folder:
         temporary = Path(folder, path.name)
-        with temporary.open("w", encoding="ascii") as file:
-            for document in documents:
-                file.write(json.dumps([document.name, _to_json(document.text)]) + "\n")
-                yield document
-        storage.copy_file(temporary, path)
+        with temporary.open("w", encoding="ascii", newline="\n") as spool:
+            yield spool
+        if temporary.stat().st_size:
+            storage.copy_file(temporary, path)
 
 
-def read_documents(path: storage.AnyPath) -> Iterator[Document]:
-    """Yields the documents that `write_through` stored."""
-    with path.open("rb") as file:
-        for name, value in map(json.loads, file):
-            yield Document(name, _from_json(value))
+def write_through(spool: TextIO, documents: Iterable[Document]) -> Iterator[Document]:
+    """Yields the documents of one file, and appends them to a spool."""
+    for document in documents:
+        spool.write(json.dumps([document.name, _to_json(document.text)]) + "\n")
+        yield document
+    spool.write("\n")
+
+
+def read_next_file(spool: Iterator[bytes]) -> Iterator[Document]:
+    """Yields the documents of the next file, given the lines of an open spool."""
+    for line in itertools.takewhile(lambda line: line != b"\n", spool):
+        name, value = json.loads(line)
+        yield Document(name, _from_json(value))
 
 
 def _to_json(text: str) -> Any:

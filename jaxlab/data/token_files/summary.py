@@ -24,6 +24,7 @@ def describe_corpus(
     ends = np.flatnonzero(ids[1:] == tokens.tokenizer.eos)  # llm.c puts EOS first
     yield f"starts with: {_preview(tokens, ids[: ends[0] + 1] if len(ends) else ids)}"
     yield from _describe_loss_mask(tokens)
+    yield from tokens.meta.get("manifest", ())
     for note, count in tokens.meta.get("special", {}).items():
         yield f"{note}, in {count:,} texts"
     if tokens.meta["split"] == "files":

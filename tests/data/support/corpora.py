@@ -10,7 +10,7 @@ def read_corpus(corpus, report=None, columns=(), **options):
     report = Report() if report is None else report
     read_options = ReadOptions(columns=tuple(columns), **options)
     documents = []
-    for file in corpora.list_files(str(corpus)):
+    for file in corpora.list_files(corpora.find_corpus(str(corpus))):
         documents += read_file(file, read_options, report)
     if not documents:
         raise corpora.empty_error(str(corpus), report)
