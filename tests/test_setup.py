@@ -1,13 +1,18 @@
 """The installation by `make`: the user's pip settings, and peers that cannot be had."""
 
+import itertools
 import os
 import re
 import runpy
+import shutil
 import subprocess
 import sys
+import tomllib
 import zipfile
+from collections import defaultdict
 
 import pytest
+from packaging.requirements import Requirement
 
 from tests.support import ROOT
 
@@ -157,3 +162,56 @@ def test_health_alone_is_tested_without_the_peers(part, has_peers):
     output = subprocess.check_output(command, cwd=ROOT, env=clean, text=True)
     assert f"--part={part}" in output
     assert ("peers" in output) == has_peers
+
+
+# The Pythons and the libtpu that these releases of jax require, from their metadata.
+JAX_RELEASES = {"0.10.2": (">=3.11", "0.0.42"), "0.12.1": (">=3.12", "0.0.53")}
+
+
+def write_empty_wheel(folder, name, version, extras=(), metadata=()):
+    stem = f"{re.sub('[-.]', '_', name)}-{version}"
+    lines = ["Metadata-Version: 2.1", f"Name: {name}", f"Version: {version}", *metadata]
+    lines += [f"Provides-Extra: {extra}" for extra in extras]
+    with zipfile.ZipFile(folder / f"{stem}-py3-none-any.whl", "w") as wheel:
+        wheel.writestr(f"{stem}.dist-info/METADATA", "\n".join(lines))
+        wheel.writestr(f"{stem}.dist-info/WHEEL", "Wheel-Version: 1.0")
+
+
+def write_index(folder, project):
+    """Writes an empty wheel of each dependency, in each version that a bound names."""
+    lists = project["dependencies"], *project["optional-dependencies"].values()
+    versions = defaultdict(set)
+    extras = defaultdict(set)
+    for requirement in map(Requirement, itertools.chain(*lists)):
+        versions[requirement.name] |= {x.version for x in requirement.specifier}
+        extras[requirement.name] |= requirement.extras
+    for version, (python, libtpu) in JAX_RELEASES.items():
+        metadata = [
+            f"Requires-Python: {python}",
+            f"Requires-Dist: libtpu=={libtpu}.*; extra == 'tpu'",
+        ]
+        write_empty_wheel(folder, "jax", version, extras["jax"], metadata)
+        versions["libtpu"].add(libtpu)
+    for name in versions.keys() - {"jax", "jaxlab"}:
+        for version in versions[name]:
+            write_empty_wheel(folder, name, version, extras[name])
+
+
+UV = shutil.which("uv", path=os.path.dirname(sys.executable)) or shutil.which("uv")
+
+
+@pytest.mark.skipif(UV is None, reason="uv is not installed")
+def test_uv_can_lock_all_extras_together(tmp_path):
+    """`uv sync` and `uv run` do so for every supported Python, before they install."""
+    text = (ROOT / "pyproject.toml").read_text()
+    write_index(tmp_path, tomllib.loads(text)["project"])
+    # To read a dynamic version, uv would download the build backend.
+    text = text.replace('dynamic = ["version"]', 'version = "1"')
+    (tmp_path / "pyproject.toml").write_text(text)
+    command = [UV, "lock", "--offline", "--no-cache", "--no-index", "--find-links", "."]
+    command += ["--python", sys.executable]
+    environment = {k: v for k, v in os.environ.items() if not k.startswith("UV_")}
+    done = subprocess.run(
+        command, cwd=tmp_path, env=environment, capture_output=True, text=True
+    )
+    assert done.returncode == 0, done.stderr
