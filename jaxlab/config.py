@@ -15,10 +15,18 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal
+
+import tyro
 
 from jaxlab import storage
-from jaxlab.config_json import from_json, omit_later_defaults, read_json, to_json
+from jaxlab.config_json import (
+    from_json,
+    infer_release,
+    omit_later_defaults,
+    read_json,
+    to_json,
+)
 from jaxlab.core.model import (
     Model,
     ModelConfig,
@@ -47,6 +55,7 @@ from jaxlab.optimizers import (
     OptimizerConfig,
 )
 from jaxlab.parallel.mesh_config import Distributed, MeshShape
+from jaxlab.system import releases
 from jaxlab.system.allocator import is_cpu_only
 from jaxlab.system.auto import AutoFields, auto, auto_field
 from jaxlab.system.package import find_config
@@ -134,6 +143,15 @@ class Data:
     order_version: Literal[1, 2] = field(default=2, kw_only=True)
     """1: neighbors in the file share a sequence, and the JSON records of one line share
     a split; set when runs of jaxlab 0.7 and earlier resume"""
+    release: Annotated[str, tyro.conf.Suppress] = field(
+        default=releases.CURRENT, kw_only=True, compare=False
+    )
+    """The release of jaxlab that began the run, whose behavior the run keeps. It is a
+    record and has no flag. It is in this section because `training.load_tokens` gets no
+    other."""
+
+    def __post_init__(self) -> None:
+        releases.parse_release(self.release)
 
 
 @dataclass(frozen=True)
@@ -213,7 +231,8 @@ class Evaluate:
     every: int = 100
     """steps between evaluations; 0: only at the end"""
     batches: int = 16
-    """maximum number of batches, as a fixed sample of the held-out data; 0: all"""
+    """maximum number of batches of batch_size sequences, as a fixed sample of the
+    held-out data; 0: all"""
     holdout_fraction: float = 0.0
     """fraction of the held-out data that training does not evaluate on, and which
     `jaxlab research confirm` uses"""
@@ -422,7 +441,7 @@ def _load(
         stored = read_json(path)
         run = from_json(stored, path.name, namespace)
         if isinstance(run, Run) and path.name == "config.json":
-            run = _anchor_paths(_infer_order(run, stored, path.parent), path.parent)
+            run = _anchor_paths(_pin_release(run, stored, path.parent), path.parent)
         return run, None
     module = _execute_file(path)
     if not hasattr(module, "config"):
@@ -430,16 +449,20 @@ def _load(
     return module.config(), module
 
 
-def _infer_order(run: Run, stored: dict[str, Any], folder: storage.AnyPath) -> Run:
-    """Gives a run that jaxlab 0.7 or earlier has started `data.order_version` 1.
+def _pin_release(run: Run, stored: dict[str, Any], folder: storage.AnyPath) -> Run:
+    """Gives the config of a stored run the release that began it, and its data order.
 
-    A config that a user or `describe` wrote also lacks the field, but has no run.
+    A config that a user or `describe` wrote may lack the same fields, but has no run.
     """
-    if "order_version" in stored.get("data", {}) or not isinstance(run.data, Data):
+    has_run = (folder / "versions.json").is_file()
+    if not (has_run and "data" in stored and isinstance(run.data, Data)):
         return run
-    if not (folder / "versions.json").is_file():
-        return run
-    return dataclasses.replace(run, data=dataclasses.replace(run.data, order_version=1))
+    options = dataclasses.replace(
+        run.data,
+        release=infer_release(stored),
+        order_version=stored["data"].get("order_version", 1),
+    )
+    return dataclasses.replace(run, data=options)
 
 
 def _anchor_paths(run: Run, folder: storage.AnyPath) -> Run:
@@ -512,7 +535,7 @@ def parse(argv: Sequence[str], prog: str = "jaxlab train") -> Any:
         >>> config.parse(["gpt_tiny", "--optimizer.lr", "1e-4"]).optimizer.lr
         0.0001
     """
-    # Imported here, since a program that only builds its config needs no parser.
+    # Imported here, since `config_flags` is only needed for a command line.
     from jaxlab.config_flags import apply_flags
     from jaxlab.system.flags.config_help import take_help
 
@@ -564,7 +587,9 @@ def describe(run: Any) -> dict[str, Any]:
     from jaxlab.data.corpora import corpus_version
 
     data = getattr(run, "data", None)  # an RL config has no corpus
-    version = corpus_version(data.corpus) if isinstance(data, Data) else None
+    version = None
+    if isinstance(data, Data):
+        version = corpus_version(data.corpus, data.release)
     return {"config": omit_later_defaults(to_json(run)), "data": version}
 
 

@@ -20,6 +20,7 @@ from typing import Any, Literal, NoReturn, Protocol
 
 from jaxlab.errors import ConfigError, suggest_name
 from jaxlab.redaction import SECRET_URLS_ENV, is_redacted, restore_tree
+from jaxlab.system import releases
 from jaxlab.system.auto import unmark
 from jaxlab.system.fields import list_fields
 from jaxlab.system.flatten import flatten_config
@@ -72,6 +73,7 @@ STORED_TYPES = {"GuiPolicy": "PointerPolicy", "WritingPolicy": "VLMPolicy"}
 """Stored to standard name of a class. The tables below have the stored names."""
 OLD_DEFAULTS: dict[str, dict[str, Any]] = {
     "AdamW": {"warmup_from_zero": True},
+    "Data": {"release": "0.8"},
     "ElementPolicy": {"version": 1},
     "Envs": {"features_version": 1, "require_finish": False, "decline": False},
     "Evaluate": {"version": 1},
@@ -105,6 +107,7 @@ LATER_DEFAULTS = {
         "mix": (),
         "allow_change": False,
         "order_version": 2,
+        "release": "0.8",
     },
     "Envs": {
         "labels": False,
@@ -421,6 +424,28 @@ def get_recorded(stored: Mapping[str, Any], name: str) -> Any:
     kind = stored["type"]
     defaults = LATER_DEFAULTS.get(kind, {}) | _infer_old_defaults(kind, stored)
     return stored[name] if name in stored else defaults[name]
+
+
+def infer_release(run: Mapping[str, Any]) -> str:
+    """Returns the release that began a run, given the JSON in its folder.
+
+    Releases before 0.9 did not record it, and "0.7" stands for the earlier ones too.
+    """
+    options = run["data"]
+    if "release" in options:
+        return options["release"]
+    return "0.8" if "order_version" in options else "0.7"
+
+
+def count_eval_sequences(run: Mapping[str, Any]) -> int:
+    """Returns the sequences that `evaluate.batches` of a run's JSON stands for; 0: all.
+
+    Before 0.9 it counted micro-batches.
+    """
+    batch_size = run["batch"]
+    if releases.is_before(infer_release(run), "0.9"):
+        batch_size //= max(run["accumulate"], 1)  # the trainer rejects less
+    return run["evaluate"]["batches"] * batch_size
 
 
 def _infer_old_defaults(kind: str, stored: Mapping[str, Any]) -> dict[str, Any]:

@@ -12,6 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+import jaxlab
 from jaxlab import config
 from jaxlab.cli import run_command
 from jaxlab.commands.train import with_default_config
@@ -65,8 +66,21 @@ def test_dry_run_omits_later_fields_at_their_defaults():
     """Studies hash it, so a new field would give every stored run another id."""
     tree = config.describe(Run())["config"]
     assert list(tree)[-1] == "island" and list(tree["init"]) == ["type", "path"]
-    assert list(tree["data"])[-1] == "validation"
+    assert list(tree["data"])[-2:] == ["validation", "release"]
+    earlier = config.describe(Run(data=config.Data(release="0.8")))["config"]
+    assert list(earlier["data"])[-1] == "validation"
     assert config.describe(Run(epochs=1.0))["config"]["epochs"] == 1
+
+
+def test_the_release_is_a_record_that_flags_neither_set_nor_lose(tmp_path):
+    assert jaxlab.__version__.startswith(f"{Run().data.release}.")
+    path = str(tmp_path / "run.json")
+    config.save(Run(data=config.Data(release="0.8")), path)
+    assert config.parse([path, "--data.threads", "1"]).data.release == "0.8"
+    with pytest.raises(ConfigError, match="--data.release"):
+        config.parse([path, "--data.release", "0.9"])
+    with pytest.raises(ConfigError, match="the release is 'latest'"):
+        config.Data(release="latest")
 
 
 def test_flags_override_fields():

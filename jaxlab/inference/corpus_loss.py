@@ -13,7 +13,7 @@ from jaxlab import config, data
 from jaxlab.data.corpora import BUILTIN_CORPORA
 from jaxlab.data.encode import IN_LOSS
 from jaxlab.data.packing import find_spans, pack
-from jaxlab.system import logs
+from jaxlab.system import logs, releases
 from jaxlab.training import trained
 from jaxlab.training.trained import TrainedModel
 
@@ -43,6 +43,7 @@ def select_corpus(model: TrainedModel, corpus: str, tokenizer: str) -> TrainedMo
         tokenizer=tokenizer,
         validation=None if corpus in BUILTIN_CORPORA else corpus,
         mix=(),
+        release=releases.CURRENT,  # the model's export would read today's files too
     )
     if model.run.evaluate.version > 1:
         options = dataclasses.replace(options, eval_fraction=config.Data.eval_fraction)

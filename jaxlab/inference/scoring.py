@@ -18,6 +18,7 @@ import sys
 from collections.abc import Callable, Iterable
 from multiprocessing.connection import Connection, Pipe
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
@@ -26,6 +27,7 @@ from jaxlab.errors import UserError
 from jaxlab.system.files import write_text
 from jaxlab.training.inputs import load_tokens
 from jaxlab.training.inputs.held_out import select_held_out
+from jaxlab.training.inputs.provenance import read_provenance
 
 Predict = Callable[[np.ndarray], np.ndarray]
 """Maps int32[2, length], tokens and their document ids, to logits [length, vocab]."""
@@ -83,7 +85,7 @@ def rescore_run(
     tokens = load_tokens(options, options.corpus)
     fraction = run["evaluate"].get("holdout_fraction", 0.0)
     tokens = select_held_out(tokens, fraction, holdout)
-    limit = run["evaluate"]["batches"] * run["batch"] // run["accumulate"] or None
+    limit = _count_sequences(folder, run) or None
     is_isolated = options.isolate_documents or tokens.flags("eval") is not None
     batches = data.eval_batches(
         tokens.eval,
@@ -111,6 +113,15 @@ def rescore_run(
             return score_batches(predict, batches)
         except (EOFError, ConnectionError):
             raise UserError("the trained model could not be run for scoring") from None
+
+
+def _count_sequences(folder: Path, run: dict[str, Any]) -> int:
+    """Returns the sequences that the run's evaluations sample; 0: all."""
+    # The code of a study's run could have changed its record.
+    inputs = None if _is_in_study(folder) else read_provenance(str(folder))
+    if inputs is None or inputs.eval_sequences is None:
+        return config_json.count_eval_sequences(run)
+    return inputs.eval_sequences
 
 
 def _is_in_study(folder: Path) -> bool:

@@ -14,7 +14,7 @@ import statistics
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
-from jaxlab.config_json import match_spelling
+from jaxlab.config_json import count_eval_sequences, match_spelling
 from jaxlab.research import memory
 from jaxlab.research.experimentation import (
     arms,
@@ -736,8 +736,8 @@ def _check_comparable(context: Context, pair: Sequence[Arm]) -> None:
 def _held_out_data(config: Mapping[str, Any]) -> Json:
     data = config["data"]
     names = "corpus", "tokenizer", "text_field", "eval_fraction", "validation"
-    rows = config["evaluate"]["batches"] * config["batch"] // config["accumulate"]
-    sizes = {"length": config["length"], "evaluate.batches * batch / accumulate": rows}
+    sequences = count_eval_sequences(config)
+    sizes = {"length": config["length"], "evaluate.batches * batch": sequences}
     sizes[arms.HOLDOUT_FRACTION] = config["evaluate"].get("holdout_fraction", 0.0)
     return sizes | {f"data.{name}": data.get(name) for name in (*names, "columns")}
 

@@ -157,9 +157,5 @@ def same_batch_flags(
             continue
         if accumulate == run.grad_accum_steps:
             return []
-        flags = ["--grad-accum-steps", str(accumulate)]
-        batches = run.evaluate.batches * (accumulate // run.grad_accum_steps)
-        if batches:
-            flags += ["--evaluate.batches", str(batches)]
-        return flags
+        return ["--grad-accum-steps", str(accumulate)]
     return []

@@ -86,6 +86,8 @@ class Program(NamedTuple):
     """The role of each weight: trained, adapted or frozen."""
     overlap_mode: str = "off"
     """`parallel.overlap`, with `best` resolved."""
+    eval_sequences: int = 0
+    """The held-out sequences that the trainer's evaluations sample; 0: all."""
 
 
 def build_program(

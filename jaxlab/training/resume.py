@@ -9,13 +9,15 @@ import functools
 import json
 import math
 from collections.abc import Iterator
+from typing import Any
 
 import numpy as np
 
 from jaxlab import config, data, storage
 from jaxlab.checkpoint.layout import may_have_snapshots
+from jaxlab.config_json import infer_release
 from jaxlab.core.model import implements
-from jaxlab.errors import UserError
+from jaxlab.errors import ConfigError, UserError
 from jaxlab.optimizers import SupportsSchedule, get_inner, is_muon, replace_inner
 from jaxlab.system.auto import is_auto
 from jaxlab.training.saved_run import stored_description
@@ -81,10 +83,52 @@ def load_previous_config(run: config.Run) -> config.Run | None:
 def load_resumed_config(run: config.Run) -> config.Run | None:
     """Returns the config saved in the run folder, if there is a state to resume."""
     previous = load_previous_config(run)
-    if previous is None or previous.checkpoint.snapshot_seconds:  # may be host-local
-        return previous
+    if previous is None or not _has_state(run, previous.checkpoint.snapshot_seconds):
+        return None
+    return previous
+
+
+def read_resumed_json(run: config.Run) -> dict[str, Any] | None:
+    """Returns the JSON of `load_resumed_config`, which needs no class of the user's."""
+    try:
+        stored = config.read_json(storage.as_path(run.out) / "config.json")
+    except (OSError, ConfigError):
+        return None
+    sections = {"checkpoint", "data", "evaluate"}
+    if not (isinstance(stored, dict) and sections <= stored.keys()):
+        return None
+    seconds = stored["checkpoint"].get("snapshot_seconds", 0)
+    return stored if _has_state(run, seconds) else None
+
+
+def _has_state(run: config.Run, snapshot_seconds: float) -> bool:
+    if snapshot_seconds:  # they may be on another host's disk
+        return True
     root = storage.as_path(run.out) / "checkpoints"
-    return previous if stored_description(run.out) or may_have_snapshots(root) else None
+    return bool(stored_description(run.out)) or may_have_snapshots(root)
+
+
+def pin_release(run: config.Run) -> config.Run:
+    """Lets a resumed run keep the behavior of the release that began it.
+
+    `data.release` records that release. What differs in 0.7 and earlier also has
+    settings of its own, which a user may have chosen, so the run keeps those too. It
+    thus goes on with its files, its batches and its held-out data.
+    """
+    stored = read_resumed_json(run)
+    if stored is None:
+        return run
+    release = infer_release(stored)
+    order_version = min(run.data.order_version, stored["data"].get("order_version", 1))
+    version = min(run.evaluate.version, stored["evaluate"].get("version", 1))
+    run = dataclasses.replace(
+        run,
+        data=dataclasses.replace(
+            run.data, release=release, order_version=order_version
+        ),
+        evaluate=dataclasses.replace(run.evaluate, version=version),
+    )
+    return pin_recipe(run)
 
 
 def pin_recipe(run: config.Run) -> config.Run:
@@ -129,30 +173,6 @@ def describe_old_recipe(run: config.Run) -> Iterator[str]:
             f"this run has the recipe of jaxlab 0.6, so {fault}; a new run with "
             "--recipe 2 does better"
         )
-
-
-def pin_evaluation(run: config.Run) -> config.Run:
-    """Lets a resumed run keep its older `evaluate.version`.
-
-    The run then evaluates on the same held-out batches by which it has ranked its
-    checkpoints so far.
-    """
-    previous = load_resumed_config(run)
-    if previous is None or previous.evaluate.version >= run.evaluate.version:
-        return run
-    evaluate = dataclasses.replace(run.evaluate, version=previous.evaluate.version)
-    return dataclasses.replace(run, evaluate=evaluate)
-
-
-def pin_order(run: config.Run) -> config.Run:
-    """Lets a run of jaxlab 0.7 or earlier resume with `data.order_version` 1.
-
-    The run thus keeps its split into training and held-out data, and its batches.
-    """
-    previous = load_resumed_config(run)
-    if previous is None or previous.data.order_version != 1:
-        return run
-    return dataclasses.replace(run, data=dataclasses.replace(run.data, order_version=1))
 
 
 def describe_old_order(run: config.Run, tokens: data.Tokens) -> Iterator[str]:

@@ -137,7 +137,7 @@ def test_other_programs_are_not_mistaken_for_jaxlab_train(tmp_path, monkeypatch)
         Path("a"),
         (1, 2),
         [],
-        ["--grad-accum-steps", "2", "--evaluate.batches", "16"],
+        ["--grad-accum-steps", "2"],
     )
 
 

@@ -169,18 +169,18 @@ def test_statistics_of_entire_arrays_are_not_restacked(tmp_path, models):
 def test_run_of_0_7_keeps_its_data_order_and_a_mere_config_does_not(tmp_path):
     run = config.Run(str(tmp_path))
     stored = config.to_json(run)
-    del stored["data"]["order_version"]
+    del stored["data"]["order_version"], stored["data"]["release"]
     path = tmp_path / "config.json"
     path.write_text(json.dumps(stored))
     assert config.load(path) == run
     (tmp_path / "versions.json").write_text("{}")
     assert config.load(path).data.order_version == 1
-    assert resume.pin_order(run) == run  # there is no state to resume
+    assert resume.pin_release(run) == run  # there is no state to resume
     (tmp_path / "checkpoints/snapshots").mkdir(parents=True)
     (tmp_path / "checkpoints/snapshots/1-0of1.snapshot").touch()
     for _ in range(2):
-        pinned = resume.pin_order(run)
-        assert pinned.data.order_version == 1
+        pinned = resume.pin_release(run)
+        assert (pinned.data.release, pinned.data.order_version) == ("0.7", 1)
         config.save(pinned, path)
 
 

@@ -28,7 +28,7 @@ def test_smaller_job_finds_its_step_in_the_cache(tmp_path, monkeypatch):
     final_eval, final_checkpoint = Evaluate(every=0, batches=1), Checkpoint(every=0)
     run = tiny(tmp_path, steps=30, evaluate=final_eval, checkpoint=final_checkpoint)
     run = dataclasses.replace(run, model=Pair())
-    fallback_flags = ["--grad-accum-steps", "2", "--evaluate.batches", "2"]
+    fallback_flags = ["--grad-accum-steps", "2"]
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{free.getsockname()[1]}"
@@ -59,12 +59,12 @@ def test_smaller_job_finds_its_step_in_the_cache(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("shape", "batch", "accumulate", "processes", "left", "words"),
     [
-        ({}, 16, 1, 4, 2, "--grad-accum-steps 2 --evaluate.batches 32"),
+        ({}, 16, 1, 4, 2, "--grad-accum-steps 2"),
         ({}, 16, 1, 4, 4, ""),
-        ({}, 24, 1, 4, 3, "--grad-accum-steps 2 --evaluate.batches 32"),
-        ({}, 12, 1, 4, 1, "--grad-accum-steps 4 --evaluate.batches 64"),
-        ({"tensor": 2}, 8, 1, 4, 2, "--grad-accum-steps 2 --evaluate.batches 32"),
-        ({"replica": 2}, 8, 1, 4, 2, "--grad-accum-steps 2 --evaluate.batches 32"),
+        ({}, 24, 1, 4, 3, "--grad-accum-steps 2"),
+        ({}, 12, 1, 4, 1, "--grad-accum-steps 4"),
+        ({"tensor": 2}, 8, 1, 4, 2, "--grad-accum-steps 2"),
+        ({"replica": 2}, 8, 1, 4, 2, "--grad-accum-steps 2"),
     ],
 )
 def test_fewer_devices_keep_the_global_and_per_device_batch(

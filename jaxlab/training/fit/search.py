@@ -111,16 +111,10 @@ def _with_model(run: config.Run, **fields: Any) -> config.Run:
 
 
 def _with_accumulate(run: config.Run, count: int) -> config.Run:
-    """Returns the run with `count` micro-batches per step, marked as automatic.
-
-    `evaluate.batches` counts micro-batches, so it is scaled too. An evaluation then
-    still covers as many sequences.
-    """
+    """Returns the run with `count` micro-batches per step, marked as automatic."""
     if count == run.grad_accum_steps:
         return run
-    batches = math.ceil(run.evaluate.batches * count / run.grad_accum_steps)
-    evaluate = replace(run.evaluate, batches=batches)
-    return replace(run, grad_accum_steps=auto(count), evaluate=evaluate)
+    return replace(run, grad_accum_steps=auto(count))
 
 
 def fit_program(

@@ -4,6 +4,8 @@
 content under another name is the same input. Other content under the same name gets a
 warning, and the run resumes. An input that differs in both is most likely meant for a
 new run, and is rejected.
+
+It also has the size of the held-out sample, which a resumed run keeps.
 """
 
 import dataclasses
@@ -12,6 +14,7 @@ from typing import Any, NamedTuple
 
 from jaxlab import config, storage
 from jaxlab.checkpoint.layout import list_committed, may_have_snapshots
+from jaxlab.config_json import count_eval_sequences
 from jaxlab.errors import UserError
 from jaxlab.system import logs
 from jaxlab.system.files import absolute_path
@@ -21,7 +24,8 @@ from jaxlab.training.inputs.overrides import copy_fields
 logger = logs.get_logger(__name__)
 
 INPUTS_FILE = "inputs.json"
-FORMAT = 1
+FORMAT = 2
+"""Format 1 lacks `eval_sequences`."""
 
 
 class Input(NamedTuple):
@@ -42,6 +46,8 @@ class Provenance(NamedTuple):
     corpus: Input
     splits_overlong: bool = False
     """Whether the run began when overlong conversations were split into chunks."""
+    eval_sequences: int | None = None
+    """The sequences that an evaluation samples; 0: all; None: not recorded."""
 
 
 def name_base(init: config.Init) -> str:
@@ -84,11 +90,12 @@ def read_provenance(out: str) -> Provenance | None:
 def _read_record(path: storage.AnyPath) -> Provenance:
     try:
         saved = json.loads(path.read_text())
-        if saved["format"] != FORMAT:
+        if saved["format"] not in (1, FORMAT):
             raise ValueError(f"it has format {saved['format']}")
         base = Input(**saved["base"])
         corpus = Input(**saved["corpus"])
-        return Provenance(base, corpus, saved["splits_overlong"])
+        sequences = saved.get("eval_sequences")
+        return Provenance(base, corpus, saved["splits_overlong"], sequences)
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise UserError(
             f"cannot read {path} ({error}); delete it to resume without a check of the "
@@ -147,6 +154,31 @@ def _pin_adapter(run: config.Run, previous: config.Run) -> config.Run:
     return dataclasses.replace(run, model=model, model_overrides=overrides)
 
 
+def pin_eval_sequences(run: config.Run, before: Provenance | None) -> int:
+    """Returns the sequences that the run's evaluations sample; 0: all.
+
+    A resumed run keeps their number, and with it the rows by which its checkpoints are
+    ranked, whatever its batch and micro-batches are now. Only another
+    `evaluate.batches` changes it, with a warning.
+    """
+    requested = count_eval_sequences(config.to_json(run))
+    stored = None if before is None else resume.read_resumed_json(run)
+    if before is None or stored is None:
+        return requested
+    sequences = before.eval_sequences
+    if sequences is None:
+        sequences = count_eval_sequences(stored)
+    batches = stored["evaluate"]["batches"]
+    if run.evaluate.batches == batches:
+        return sequences
+    if requested != sequences:
+        logger.warning(
+            f"warning: --evaluate.batches was {batches} so far, so eval/loss may cover "
+            "other rows from here on than those that ranked the earlier checkpoints"
+        )
+    return requested
+
+
 def check_resume(run: config.Run, before: Provenance, now: Provenance) -> Provenance:
     """Compares the inputs of a resumed run with those so far; returns what to record.
 
@@ -180,7 +212,7 @@ def check_resume(run: config.Run, before: Provenance, now: Provenance) -> Proven
         )
     is_known = before.base.content_hash is not None
     base = before.base if is_known or base_changed else now.base
-    return Provenance(base, now.corpus, before.splits_overlong)
+    return now._replace(base=base, splits_overlong=before.splits_overlong)
 
 
 def _has_changed(before: Input, now: Input) -> bool:

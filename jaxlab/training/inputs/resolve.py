@@ -162,4 +162,5 @@ def load_tokens(
         hosts=get_process_position(),
         before_bpe=before_bpe,
         split_by_line=options.order_version == 1,
+        release=options.release,
     )

@@ -50,6 +50,9 @@ def open_held_out(
 ) -> Callable[[], Iterator[data.Batch]]:
     """Returns a factory of the held-out batches of one corpus of the run's `tokens`.
 
+    Each is as large as a micro-batch, which is known to fit. Their size does not change
+    which sequences they hold.
+
     Raises:
         UserError: the corpus has no held-out token in the loss.
     """
@@ -62,7 +65,7 @@ def open_held_out(
         batch=rows,
         rows=local,
         eos=_find_document_end(program, tokens),
-        limit=run.evaluate.batches or None,
+        max_sequences=program.eval_sequences or None,
         flags=corpus.flags("eval"),
         overlong=run.data.overlong,
         spread=run.evaluate.version > 1,

@@ -130,10 +130,10 @@ def _build_job(run: config.Run, health: Monitor, stack: contextlib.ExitStack) ->
     before = provenance.read_provenance(run.out)
     compiler = EarlyCompiler()
     with log_while_busy("preparing the base model and the data"):
-        run = resume.pin_order(resume.pin_recipe(run))
+        run = resume.pin_release(run)
         run, tokens, inputs = _load_inputs(run, before, compiler)
         run = resume.pin_exchange(resume.pin_smoothing(resume.pin_optimizer(run)))
-        run, total = _derive_steps(resume.pin_evaluation(run), tokens)
+        run, total = _derive_steps(run, tokens)
     outdated = *resume.describe_old_recipe(run), *resume.describe_old_order(run, tokens)
     for line in *find_unused_settings(run), *outdated:
         logger.warning(f"warning: {line}")
@@ -146,7 +146,9 @@ def _build_job(run: config.Run, health: Monitor, stack: contextlib.ExitStack) ->
         compiler.compile_step(program, tokens)
         enter(jax.set_mesh(program.mesh))
         step_fn = enter(precompile.precompile_fallbacks(program, health))
-        program = program._replace(step=health.wrap(step_fn))
+        program = program._replace(
+            step=health.wrap(step_fn), eval_sequences=inputs.eval_sequences or 0
+        )
 
         description = restore.describe_checkpoint(program, tokens.tokenizer.fingerprint)
         checkpoints, snapshots = _open_stores(run, stack)
@@ -206,7 +208,8 @@ def _load_inputs(
     hosts.check_agreement(hashes, "give every host the same files")
     base = provenance.Input(names[0], base_hash, run.init.revision)
     corpus = provenance.Input(names[1], tokens.content_hash)
-    return run, tokens, provenance.Provenance(base, corpus)
+    sequences = provenance.pin_eval_sequences(run, before)
+    return run, tokens, provenance.Provenance(base, corpus, eval_sequences=sequences)
 
 
 def _derive_steps(

@@ -168,7 +168,7 @@ def test_trainer_resumes_identically_on_fewer_processes(job, tmp_path):
     command[command.index(str(run))] = str(reference)
     # The same global batch of 4, in micro-batches of the earlier per-process size.
     args = supervised.events("start")[1]["text"].partition(", with ")[2].split()
-    assert args == ["--grad-accum-steps", "2", "--evaluate.batches", "32"]
+    assert args == ["--grad-accum-steps", "2"]
     command += args
     subprocess.check_output(command, env=environment())
     actual, expected = (

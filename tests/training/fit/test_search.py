@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 
 from jaxlab import config
 from jaxlab.cli import run_command
+from jaxlab.config_json import count_eval_sequences
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.parallel import distributed
 from jaxlab.system.auto import is_auto
@@ -47,10 +48,9 @@ def test_only_what_the_user_left_open_is_chosen(flags, expected):
 def test_evaluation_keeps_its_sequences_in_smaller_micro_batches():
     run = config.parse("gpt_tiny --seq-len 2048".split())
     mesh = jax.make_mesh((1, 2, 1), ("replica", "data", "fsdp"))
-    sequences = {
-        x.evaluate.batches * x.batch_size // x.grad_accum_steps
-        for x in search.list_candidates(run, mesh)
-    }
+    candidates = list(search.list_candidates(run, mesh))
+    assert len({x.grad_accum_steps for x in candidates}) > 1
+    sequences = {count_eval_sequences(config.to_json(x)) for x in candidates}
     assert sequences == {run.evaluate.batches * run.batch_size}
 
 

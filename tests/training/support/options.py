@@ -136,6 +136,7 @@ ROWS = {
     "Data.columns": Row(("prompt=completion", "response=prompt"), "batches", "pairs"),
     "Data.overlong": Row("split", "batches batches warning", "pairs"),
     "Data.order_version": Row(1, "batches batches warning", "pairs"),
+    "Data.release": Elsewhere("tests/training/test_evaluation_rows.py"),
     "Data.mix": Row(("records.jsonl=0.5",), "batches batches error"),
     "Data.allow_change": Elsewhere("tests/training/test_run_inputs.py"),
     "Evaluate.every": Row(1, "output", "one device"),
