@@ -99,10 +99,10 @@ def list_entries(corpus: str, release: str) -> Manifest:
 
 
 def _list_path(corpus: str, path: AnyPath, release: str) -> Manifest:
+    is_earlier = releases.is_before(release, "0.9")
     if isinstance(path, Path):
         if path.is_dir():
-            follow_links = not releases.is_before(release, "0.9")
-            entries = walk.walk_folder(path, follow_links)
+            entries = walk.walk_folder(path, follow_links=not is_earlier)
             return Manifest(corpus, path, entries, "folder")
     elif (entries := walk.walk_bucket(path)) or not path.key:
         return Manifest(corpus, path, entries, "folder")
@@ -110,7 +110,7 @@ def _list_path(corpus: str, path: AnyPath, release: str) -> Manifest:
     if path.exists() if isinstance(path, Path) else path.is_file():
         entry = walk.describe_file(path, path.parent)
         return Manifest(corpus, path.parent, [entry], "file")
-    if matches := walk.match_glob(path):
+    if matches := walk.match_glob(path, repeat_folders=is_earlier):
         return Manifest(corpus, *matches, "glob")
     raise UserError(
         f'no corpus "{corpus}": it is not a file, a folder, a matching glob'

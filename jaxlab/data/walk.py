@@ -5,7 +5,7 @@ import os
 import re
 import stat
 from collections import deque
-from collections.abc import Set
+from collections.abc import Iterator, Set
 from pathlib import Path
 
 from jaxlab.data import manifest
@@ -109,14 +109,22 @@ def walk_bucket(root: BucketPath) -> list[Entry]:
     return [entries[name] for name in sorted(entries)]
 
 
-def match_glob(pattern: AnyPath) -> tuple[AnyPath, list[Entry]] | None:
+def match_glob(
+    pattern: AnyPath, repeat_folders: bool
+) -> tuple[AnyPath, list[Entry]] | None:
     """Returns the matching files' common folder and the entries; None without any.
 
     Wildcards match no hidden file. A matching folder is skipped, unless files in it
-    match too.
+    match too. `**` follows links as `walk_folder` does. With `repeat_folders` it
+    follows them all, also in a loop, as Python's `glob` does.
     """
-    matches = _list_matches(pattern)
     remote = isinstance(pattern, BucketPath)
+    if isinstance(pattern, BucketPath):
+        matches = _match_objects(pattern)
+    elif repeat_folders:
+        matches = [Path(x) for x in sorted(glob.glob(str(pattern), recursive=True))]
+    else:
+        matches = [Path(x) for x in sorted(set(_match_files(pattern)))]
     is_file = map_files(lambda match: match.is_file(), matches, remote)
     files = [match for match, keep in zip(matches, is_file, strict=True) if keep]
     if not files:
@@ -138,13 +146,26 @@ def match_glob(pattern: AnyPath) -> tuple[AnyPath, list[Entry]] | None:
     return root, entries
 
 
-def _list_matches(pattern: AnyPath) -> list[AnyPath]:
-    if isinstance(pattern, Path):
-        return [Path(x) for x in sorted(glob.glob(str(pattern), recursive=True))]
+def _match_files(pattern: Path) -> Iterator[str]:
+    """Yields the matches of `glob`, but `**` enters no folder twice."""
+    if "**" not in pattern.parts:
+        yield from glob.iglob(str(pattern))
+        return
+    position = pattern.parts.index("**")
+    rest = pattern.parts[position + 1 :] or ("*",)
+    for start in map(Path, glob.iglob(str(Path(*pattern.parts[:position])))):
+        entries = walk_folder(start, follow_links=True)
+        parents = {folder for x in entries for folder in Path(x.name).parents}
+        for folder in parents:
+            yield from _match_files(Path(glob.escape(str(start / folder)), *rest))
+
+
+def _match_objects(pattern: BucketPath) -> list[BucketPath]:
     wildcard = re.search(r"/[^/]*[*?[]", str(pattern))
     if wildcard is None:
         return []
     root = as_path(str(pattern)[: wildcard.start()])
+    assert isinstance(root, BucketPath)
     rest = re.sub(r"\*\*$", "**/*", str(pattern)[wildcard.start() + 1 :])
     return [
         match

@@ -116,6 +116,24 @@ def test_release_0_8_reads_its_own_files_and_reports_the_others(seed):
     assert sorted(re.findall(r"<\w+>", text)) == sorted(marks)
 
 
+@pytest.mark.seeds(0, 1, 2)
+@pytest.mark.parametrize("pattern", ["book/**/*.txt", "b*k/**/**/*.txt", "book/**"])
+def test_a_recursive_glob_follows_links_as_the_folder_does(seed, pattern):
+    draw_tree(random.Random(seed))
+    for link in "book/loop", "book/second_loop":  # together, they fork at each level
+        Path(link).symlink_to(".")
+    expected = [
+        entry.path.resolve()
+        for entry in corpora.find_corpus("book").entries
+        if entry.skipped in ("", manifest.OTHER_SUFFIX)
+        and (entry.name.endswith(".txt") or pattern.endswith("**"))
+    ]
+    matched = [entry.path.resolve() for entry in corpora.find_corpus(pattern).used]
+    assert set(matched) == set(expected)
+    if pattern.count("**") == 1:
+        assert matched == expected
+
+
 def test_each_skipped_entry_has_its_reason():
     write("book/v2/a.md")
     write("shelf/b.adoc")
