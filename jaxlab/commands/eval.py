@@ -32,6 +32,8 @@ from jaxlab.system import logs
 from jaxlab.system.files import normalize_path
 from jaxlab.system.flags import parse_options, program_name
 
+logger = logs.get_logger(__name__)
+
 
 @dataclasses.dataclass(frozen=True)
 class Evaluation:
@@ -158,6 +160,8 @@ def evaluate_loss(options: Evaluation) -> dict[str, object]:
     model = _load_model(options)
     with logs.forward_to(print, stderr_level=logging.INFO):
         model, tokens = _load_corpus(options, model)
+        for line in tokens.meta.get("manifest", ()):
+            logger.info(line)
         scores = corpus_loss.score_corpus(model, tokens, options.batches)
     is_whole = options.corpus not in (None, *BUILTIN_CORPORA)
     return {

@@ -122,10 +122,11 @@ def select_text(manifest: Manifest, release: str) -> Manifest:
     """Skips the entries of `list_entries` that a run of `release` reads no text from.
 
     Raises:
-        UserError: a subfolder or a text file is unreadable, or no file is left.
+        UserError: a subfolder is unreadable, or no file is left.
     """
     if manifest.kind in ("folder", "hub"):
-        _check_readable(manifest.entries)
+        # A clone often has links to files that are yet to be built.
+        _check_readable([entry for entry in manifest.entries if entry.is_folder])
         is_earlier = releases.is_before(release, "0.9")
         manifest = manifest.skip(lambda entry: _check_name(entry.path, is_earlier))
         if not manifest.used:
@@ -151,14 +152,9 @@ def _check_name(file: AnyPath, is_earlier_release: bool) -> str:
     return ""
 
 
-def _is_surely_text(file: AnyPath) -> bool:
-    """Returns whether every release reads a folder's file of this name."""
-    return not _check_name(file, is_earlier_release=True)
-
-
 def _check_readable(entries: Sequence[Entry]) -> None:
     for entry in entries:
-        if entry.error and (entry.is_folder or _is_surely_text(entry.path)):
+        if entry.error:
             raise UserError(f"cannot read {entry.path}: {entry.error}")
 
 
@@ -234,16 +230,21 @@ def _describe_files(manifest: Manifest) -> list[CorpusFile]:
     splits: list[str | None] = [None] * len(entries)
     if manifest.kind != "built-in":
         splits = assign_files([entry.name for entry in entries])
-    # Such files may be in a folder for another purpose, and need not stop its reading.
-    optional_suffixes = set(TABLE_SUFFIXES) if len(entries) > 1 else set()
-    if manifest.kind == "folder":
-        optional_suffixes |= SUFFIXES_SINCE_0_9
+    total = sum(entry.size for entry in entries)
+
+    def is_optional(entry: Entry) -> bool:
+        """Returns whether a file may be there for another purpose, such as a test."""
+        suffix = format_suffix(entry.path)
+        if suffix in RECORD_SUFFIXES:
+            return suffix in TABLE_SUFFIXES and len(entries) > 1
+        return manifest.kind == "folder" and entry.size < total / 2
+
     return [
         CorpusFile(
             path=entry.path,
             name=entry.name,
             split=split,
-            optional=format_suffix(entry.path) in optional_suffixes,
+            optional=is_optional(entry),
             size=entry.size,
         )
         for entry, split in zip(entries, splits, strict=True)
@@ -262,7 +263,9 @@ def _identify(file: AnyPath) -> object:
 def is_hub_dataset(corpus: str) -> bool:
     """Returns whether a corpus is on the Hub; `data/typo.csv` is a missing file."""
     path = Path(corpus)
-    is_file = _is_surely_text(path) or path.suffix == ".bin"
+    # With the later suffixes, a name such as OWNER/wikipedia.pl would stop working.
+    is_text = not _check_name(path, is_earlier_release=True)
+    is_file = is_text or path.suffix == ".bin"
     return not is_file and hf_datasets.is_hub_dataset(corpus)
 
 

@@ -6,6 +6,7 @@ reason, so the totals account for the whole corpus.
 """
 
 import contextlib
+import heapq
 import mimetypes
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -23,18 +24,19 @@ REPEATED = "read already under another name"
 LINK_TO_PARENT = "link to an enclosing folder"
 NOT_MATCHED = "nothing inside matches the glob"
 NOT_REGULAR = "not a regular file"
-UNREADABLE = "unreadable, or a broken link"
+UNREADABLE = "a broken link, or unreadable"
 OTHER_SUFFIX = "not a suffix of text"
 LATER_SUFFIX = "a suffix that jaxlab 0.8 did not read"
 METADATA = "metadata of a dataset"
 OUTSIDE_DATASET = "not part of the saved dataset"
 OTHER_SPLIT = "of a split that is not used"
+MIXED_IN = "read as another corpus of the mixture"
 EMPTY = "empty"
 LEFT_OUT = "no text could be read"
 NOT_A_SHARD = "not a token shard"
 
 _EXAMPLES = 3
-_SUFFIXES_SHOWN = 8
+_SUFFIXES_SHOWN = 24
 _MEDIA_TYPES = ("image/", "audio/", "video/", "font/", "application/pdf")
 
 
@@ -114,21 +116,27 @@ def describe_skipped_text(manifest: Manifest) -> str | None:
     skipped = sum(map(_sum_sizes, groups))
     if skipped <= used:
         return None
-    largest = groups[0]
-    suffix = _get_suffix(largest[0])
-    if largest[0].skipped == LEFT_OUT:
-        remedy = 'see the lines that begin with "left out"'
-    elif suffix:
-        pattern = manifest.root / f"**/*{''.join(_get_tail(largest[0]))}"
-        remedy = f"name '{pattern}' as the corpus, or add that with --data.mix"
-    else:
-        remedy = "give them the suffix .txt, or name them with a glob"
-    if largest[0].skipped == LATER_SUFFIX:
-        remedy = "start a new run from its Python config, with another --out"
+    suffixes = _list_suffixes([entry for group in groups for entry in group])
+    example = groups[0][0]
     return (
-        f"{manifest.corpus} has more text that is skipped ({skipped:,} bytes) than used"
-        f" ({used:,} bytes); to include the {_format_count(largest)} such as"
-        f" {_format_name(largest[0])}, {remedy}"
+        f"{manifest.corpus} has more text that is skipped ({skipped:,} bytes:"
+        f" {suffixes}) than used ({used:,} bytes); to include files such as"
+        f" {_format_name(example)}, {_suggest_remedy(manifest, example)}"
+    )
+
+
+def _suggest_remedy(manifest: Manifest, entry: Entry) -> str:
+    """Returns how to read a skipped text file, and the others of its suffix."""
+    if entry.skipped == LEFT_OUT:
+        return 'see the lines that begin with "left out"'
+    if entry.skipped == LATER_SUFFIX:
+        return "start a new run in another --out, and not from this run's config.json"
+    if not _get_suffix(entry):
+        return "give them the suffix .txt, or name them with a glob"
+    pattern = manifest.root / f"**/*{''.join(_get_tail(entry))}"
+    return (
+        f"name '{pattern}' as the corpus, or add --data.mix '{pattern}=0.5'"
+        " (`jaxlab data`: --mix)"
     )
 
 
@@ -192,7 +200,8 @@ def _format_count(entries: Sequence[Entry]) -> str:
 
 
 def _format_name(entry: Entry) -> str:
-    return _escape(entry.name)
+    name = _escape(entry.name)
+    return f"{name}: {entry.error}" if entry.error else name
 
 
 def _escape(text: str) -> str:
@@ -201,7 +210,8 @@ def _escape(text: str) -> str:
 
 
 def _list_names(entries: Sequence[Entry]) -> str:
-    text = ", ".join(map(_format_name, entries[:_EXAMPLES]))
+    largest = heapq.nlargest(_EXAMPLES, entries, key=lambda entry: entry.size)
+    text = ", ".join(map(_format_name, largest))
     if len(entries) > _EXAMPLES:
         text += f" and {len(entries) - _EXAMPLES:,} more"
     return text
@@ -214,5 +224,5 @@ def _list_suffixes(entries: Sequence[Entry]) -> str:
         for group in groups[:_SUFFIXES_SHOWN]
     )
     if others := sum(map(len, groups[_SUFFIXES_SHOWN:])):
-        text += f" and {others:,} more"
+        text += f" and {others:,} with other suffixes"
     return text

@@ -141,7 +141,7 @@ def test_each_skipped_entry_has_its_reason():
     Path("book/latest").symlink_to("v2")
     Path("book/more").symlink_to("../shelf")
     Path("book/up").symlink_to("..")
-    Path("book/gone.mdx").symlink_to("nowhere")
+    Path("book/gone.md").symlink_to("nowhere")
     write("book/.git/config")
     write("book/logo.png")
     write("book/state.json")
@@ -149,7 +149,7 @@ def test_each_skipped_entry_has_its_reason():
     entries = corpora.find_corpus("book").entries
     assert {entry.name: entry.skipped for entry in entries} == {
         ".git": manifest.HIDDEN,
-        "gone.mdx": manifest.UNREADABLE,
+        "gone.md": manifest.UNREADABLE,
         "latest": manifest.REPEATED,
         "logo.png": manifest.OTHER_SUFFIX,
         "more/b.adoc": "",
@@ -167,7 +167,7 @@ def test_files_that_hold_no_text_count_as_skipped_also_with_cached_tokens():
     write("set/a, b: c.json", '{"name": "site"}')
     write("set/tsconfig.json", "// a comment\n{}")
     write("set/versions.json", '["1.0"]')
-    write("set/old.pod", "é".encode("latin-1"))
+    write("set/old.txt", "é".encode("latin-1"))
     for _ in range(2):
         summary = load("set")[1]
         assert "files: 2 used (200 bytes), 6 skipped (139 bytes)" in summary
@@ -220,8 +220,21 @@ def test_the_glob_of_the_warning_reads_the_skipped_text():
     write("book/one.SRT", "first " * 9)
     write("book/part/two.SRT", "second " * 9)
     (warning,) = load("book")[2]
-    text, _, warnings = load(re.search("'(.*)'", warning)[1])
+    pattern, mix = re.findall("'(.*?)'", warning)
+    text, _, warnings = load(pattern)
     assert "first" in text and "second" in text and not warnings
+    _, summary, warnings = load("book", mix=[mix])
+    assert "2 files (117 bytes), read as another corpus" in summary and not warnings
+
+
+def test_a_file_in_another_encoding_stops_the_reading_only_if_it_is_most_of_it():
+    write("book/fixture.txt", "Zürich".encode("latin-1"))
+    write("book/a.md", "text " * 9)
+    assert "fixture.txt is not UTF-8 at byte 1" in load("book")[1]
+    assert "Zürich" in load("book", encoding="latin-1")[0]
+    write("book/a.md", "a")
+    with pytest.raises(UserError, match="fixture.txt is not UTF-8 at byte 1"):
+        load("book")
 
 
 def test_a_folder_without_text_names_what_it_has():

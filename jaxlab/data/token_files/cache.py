@@ -138,7 +138,7 @@ class CacheEntry:
         self.tokenizer = resolved = resolve_tokenizer(tokenizer)
         self._columns = tuple(columns)
         self._manifests = {"files": manifest}
-        if validation is not None and validation is not manifest:
+        if validation is not None and validation.corpus != manifest.corpus:
             self._manifests["validation files"] = validation
         self._files = [
             # Ray's workers have another working directory.

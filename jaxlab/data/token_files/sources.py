@@ -13,7 +13,13 @@ import numpy as np
 from jaxlab import storage
 from jaxlab.data import corpora
 from jaxlab.data.chat import get_chat_template
-from jaxlab.data.manifest import NOT_A_SHARD, OTHER_SPLIT, Manifest, format_totals
+from jaxlab.data.manifest import (
+    MIXED_IN,
+    NOT_A_SHARD,
+    OTHER_SPLIT,
+    Manifest,
+    format_totals,
+)
 from jaxlab.data.readers import wrap_read_errors
 from jaxlab.data.token_files import bin_files
 from jaxlab.data.token_files.cache import (
@@ -125,13 +131,14 @@ def load(
         release=release,
     )
     find_source = functools.cache(lambda name: _find_source(name, release))
-    source = find_source(corpus)
+    others = [find_source(name) for name, _ in fractions]
+    source = _mark_mixed_in(find_source(corpus), others)
     held_out = None if validation is None else find_source(validation)
     tokens = _load_corpus(source, tokenizer, held_out, options)
     mixed = []
-    for name, fraction in fractions:
-        other = _load_alike(find_source(name), tokens, options, held_out)
-        mixed.append(MixedCorpus(name, fraction, other))
+    for other, (name, fraction) in zip(others, fractions, strict=True):
+        loaded = _load_alike(other, tokens, options, held_out)
+        mixed.append(MixedCorpus(name, fraction, loaded))
     if not mixed:
         return tokens
     return tokens._replace(meta=tokens.meta | {"mix": tuple(mixed)})
@@ -169,6 +176,20 @@ def _find_source(corpus: str, release: str) -> _Source:
     if shards is not None:
         return _Source(corpus, shards=shards)
     return _Source(corpus, text=corpora.select_text(manifest, release))
+
+
+def _mark_mixed_in(source: _Source, others: Sequence[_Source]) -> _Source:
+    """Gives the skipped files that other corpora of the mixture read that reason."""
+    paths = {entry.path for x in others if x.text for entry in x.text.used}
+    if source.text is None or not paths:
+        return source
+    entries = [
+        entry._replace(skipped=MIXED_IN)
+        if entry.skipped and entry.path in paths
+        else entry
+        for entry in source.text.entries
+    ]
+    return source._replace(text=source.text._replace(entries=entries))
 
 
 def _load_corpus(
