@@ -33,7 +33,7 @@ def walk_folder(
     folders = deque([Entry(root, "", is_folder=True)])
     while folders:
         folder = folders.popleft()
-        target = os.path.realpath(folder.path)
+        target = os.path.realpath(str(folder.path))
         if target in entered:
             entries.append(folder._replace(skipped=manifest.REPEATED))
             continue
