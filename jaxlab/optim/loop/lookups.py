@@ -12,6 +12,8 @@ import jax
 from jax.extend.core import JaxprEqn
 from jax.sharding import PartitionSpec
 
+from jaxlab.optim.loop.equations import replace_equation
+
 _LOOKUPS = ("gather", "scatter", "scatter-add")
 
 
@@ -59,8 +61,4 @@ def replicate_table(eqn: JaxprEqn) -> JaxprEqn:
         call: Any = jax.sharding.auto_axes(lookup, axes=axes, out_sharding=spec)
         return call(*arrays)
 
-    # `jit` wraps the replacement in a single equation, which can take `eqn`'s place.
-    with eqn.ctx.manager:
-        avals = [x.aval for x in eqn.invars]
-        (call,) = jax.make_jaxpr(jax.jit(lookup_on_auto_axes))(*avals).eqns
-    return call.replace(invars=eqn.invars, outvars=eqn.outvars)
+    return replace_equation(eqn, lookup_on_auto_axes)
