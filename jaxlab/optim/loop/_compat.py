@@ -1,7 +1,7 @@
-"""Reads the options of a jitted function, which JAX has no public interface for.
+"""Holds what `replicate_step` needs that differs between versions of JAX.
 
-They are in its private `_jit_info`. Without that, `replicate_step` warns, and nothing
-is static or donated.
+The options of a jitted function have no public interface. They are in its private
+`_jit_info`. Without that, `replicate_step` warns, and nothing is static or donated.
 """
 
 import warnings
@@ -11,6 +11,9 @@ from typing import Any, NamedTuple
 import jax
 
 _OPTIONS_ATTRIBUTE = "_jit_info"
+ORDERS_PARTLY_MANUAL_CALLBACKS = jax.__version_info__ >= (0, 12, 1)
+"""Whether an ordered callback compiles in a `shard_map` over only some mesh axes. With
+0.10.2, XLA aborts the process. The versions in between are untested."""
 
 
 class JitOptions(NamedTuple):

@@ -12,6 +12,7 @@ import contextlib
 import re
 import traceback
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import jax
@@ -20,7 +21,7 @@ import numpy as np
 from jax.sharding import Mesh, PartitionSpec
 
 from jaxlab.optim.keys import derive_key
-from jaxlab.optim.loop import diagnosis, tables, trees
+from jaxlab.optim.loop import diagnosis, tables, trees, unit_axis
 from jaxlab.optim.loop.arguments import Role
 from jaxlab.optim.loop.layout import Layout, put
 from jaxlab.optim.loop.rewrite import adapt_jaxpr
@@ -143,6 +144,10 @@ def map_shards(
 
 def call_replica(step: FlatStep, arrays: Sequence[Any], layout: Layout) -> Any:
     """Traces and checks the step, and evaluates it with this replica's PRNG keys."""
+    return unit_axis.call_with_auto_axis(partial(_trace_and_run, step, layout), *arrays)
+
+
+def _trace_and_run(step: FlatStep, layout: Layout, *arrays: Any) -> Any:
     inputs = []
     for x, role in zip(arrays, step.roles, strict=True):
         if role == Role.KEY:
@@ -154,6 +159,10 @@ def call_replica(step: FlatStep, arrays: Sequence[Any], layout: Layout) -> Any:
         _explain_batch_size(error, inputs, step.roles, layout.size)
         _explain_mesh(error)
         _explain_batch(error, step.batch)
+        _explain_loop(error)
+        raise
+    except Exception as error:  # JAX's error for sharding types has no public class
+        _explain_loop(error)
         raise
     if layout.size > 1:
         tables.check_batch(jaxpr.jaxpr, step.batch)
@@ -201,8 +210,7 @@ def _explain_mesh(error: Exception) -> None:
     That sets a mesh whose replica axis is manual. JAX then rejects the program's own
     mesh, and Linen turns partitioning annotations into constraints.
     """
-    files = [frame.filename for frame in traceback.extract_tb(error.__traceback__)]
-    if any(name.endswith("flax/core/meta.py") for name in files):
+    if _was_raised_in(error, "flax/core/meta.py"):
         error.add_note(
             "The replicas run under a mesh, where Flax applies partitioning "
             "annotations: replace nn.with_partitioning by nn.with_logical_partitioning."
@@ -212,6 +220,25 @@ def _explain_mesh(error: Exception) -> None:
             "The replicas run in a shard_map, so the step must not name its mesh: omit "
             "mesh= from its own shard_map, and pass out_sharding a bare PartitionSpec."
         )
+
+
+def _explain_loop(error: Exception) -> None:
+    """Adds the remedy to Equinox's error for a loop on Explicit axes.
+
+    Its checkpoints lose the carry's sharding, so it also fails under a plain `jit`.
+    """
+    axes = jax.sharding.get_abstract_mesh().explicit_axes
+    is_in_loop = _was_raised_in(error, "equinox/internal/_loop/checkpointed.py")
+    if axes and is_in_loop and re.search("Closure-converted|sharding", str(error)):
+        error.add_note(
+            f"Equinox's checkpointed loop fails on the Explicit mesh axes {axes}: give "
+            "them the type jax.sharding.AxisType.Auto."
+        )
+
+
+def _was_raised_in(error: Exception, file: str) -> bool:
+    frames = traceback.extract_tb(error.__traceback__)
+    return any(frame.filename.endswith(file) for frame in frames)
 
 
 def _check_lockstep(
@@ -233,8 +260,9 @@ def _check_lockstep(
         own = {i: x[None] for i, x in enumerate(arrays) if roles[i] != Role.SHARED}
         jax.vmap(probe, axis_name=_PROBE_AXIS, axis_size=1)(own)
 
-    # Not every valid step can be batched: ordered callbacks, for example.
-    with contextlib.suppress(NotImplementedError, ValueError, TypeError):
+    # Not every valid step can be batched. For an `io_callback` in a `while_loop`, JAX
+    # raises a bare `Exception`.
+    with contextlib.suppress(Exception):
         jax.eval_shape(probe_all)
     if any(varying):
         raise ValueError(

@@ -1,4 +1,4 @@
-"""Adapts the jaxpr of a step to the manual replica axis that it will run under."""
+"""Adapts the jaxpr of a step to the replica axis that it will run under."""
 
 from collections.abc import Callable
 from functools import cache, partial
@@ -8,17 +8,22 @@ import jax
 from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn
 from jax.sharding import NamedSharding
 
-from jaxlab.optim.loop import lookups
+from jaxlab.optim.loop import callbacks, lookups, unit_axis
 
 _OPAQUE = ("shard_map", "pallas_call")
 """Primitives whose bodies run on shards, so that XLA does not partition them."""
 
 
 def adapt_jaxpr(jaxpr: ClosedJaxpr, axis: str) -> ClosedJaxpr:
-    """Returns a replica's step with no sharding over `axis`, and safe lookups."""
+    """Returns a replica's step with no sharding over `axis`, and safe lookups.
+
+    Its callbacks run for each replica, whether `axis` is manual or that of a `vmap`.
+    """
     if axis not in jax.sharding.get_abstract_mesh().manual_axes:
-        return jaxpr
+        return _map_equations(partial(callbacks.map_over_replicas, axis), jaxpr)
     jaxpr = _map_equations(partial(_drop_axis, axis), jaxpr)
+    jaxpr = _map_equations(unit_axis.drop_from_constraint, jaxpr)
+    jaxpr = _map_equations(callbacks.unshard_callback, jaxpr)
     if lookups.may_abort():
         jaxpr = _map_equations(lookups.replicate_table, jaxpr)
     return jaxpr

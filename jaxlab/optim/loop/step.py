@@ -10,7 +10,7 @@ import jax.numpy as jnp
 from jax.core import Tracer
 from jax.sharding import Mesh
 
-from jaxlab.optim.loop import carry, diagnosis, dispatch, mapping, trees
+from jaxlab.optim.loop import callbacks, carry, diagnosis, dispatch, mapping, trees
 from jaxlab.optim.loop.arguments import (
     Argument,
     Form,
@@ -181,7 +181,11 @@ class ReplicatedStep:
             return step(*args, **kwargs)
         with trees.track_modules(TAG):
             run, inputs = self._prepare(args, kwargs)
-            arrays, structure, status = run(*inputs)
+            try:
+                arrays, structure, status = run(*inputs)
+            except Exception as error:  # JAX raises a bare one for some callbacks
+                callbacks.explain_error(error)
+                raise
             skeleton, is_boxed, has_modules = structure.value
             # This is three times as fast as unflattening a tree that has the boxes.
             pairs = zip(arrays, is_boxed, strict=True)
