@@ -78,7 +78,9 @@ def accept_own_mesh(mesh: Mesh) -> Iterator[None]:
     def is_own(candidate: Any) -> bool:
         current = jax.sharding.get_abstract_mesh()
         is_same = getattr(candidate, "abstract_mesh", None) == mesh.abstract_mesh
-        return is_same and current.shape == mesh.shape and bool(current.manual_axes)
+        # The current mesh may also have the axis of `loop.unit_axis`.
+        has_axes = mesh.shape.items() <= current.shape.items()
+        return is_same and has_axes and bool(current.manual_axes)
 
     def check_shard_map(original: Callable[..., Any], given: Any, *args: Any) -> Any:
         return original(None if is_own(given) else given, *args)

@@ -42,6 +42,18 @@ def test_the_released_form_warns_of_what_it_gets_wrong(pytestconfig):
 
 @slow
 @released
+def test_the_released_form_may_name_a_mesh_of_only_the_replicas():
+    mesh = make_mesh(replica=2)
+    double = jax.shard_map(lambda w: w * 2, mesh=mesh, in_specs=P(), out_specs=P())
+    results = []
+    for function in double, lambda w: w * 2:
+        step, arguments = make_gossip_step(function)
+        results.append(optim.replicate_step(step, mesh, stacked=False)(*arguments)[0])
+    assert jnp.array_equal(*results)
+
+
+@slow
+@released
 def test_the_released_form_leaves_no_patched_trace_in_a_cache():
     mesh = make_mesh(replica=2, model=2)
     layer = jax.jit(lambda w: nn.Partitioned(w, ("model",)).unbox() * 2)
