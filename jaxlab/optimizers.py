@@ -11,6 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, Protocol, cast, runtime_checkable
 
 from jaxlab.errors import ConfigError, suggest_name
+from jaxlab.system import releases
 
 if TYPE_CHECKING:
     import numpy as np
@@ -162,6 +163,9 @@ class NoLoCo:
     """with mesh.stage, where a pipeline stage sends its activations: to its own replica
     (fixed), to the next exchange's partner (round), or to a new partner every step
     (step)"""
+    correct_drift: bool = field(default=False, kw_only=True)
+    """correct each replica's gradient for its lasting difference from the others', if
+    they have different data; sends a tenth of a bit more per parameter and step"""
 
     def learning_rate(self, steps: int) -> optax.Schedule:
         """Returns the inner optimizer's schedule, if it has one."""
@@ -190,7 +194,7 @@ class NoLoCo:
         outer = self.outer(saved or mesh.shape[AXIS], seed)
         if table is not None:
             outer["pairing"] = table
-        return make_local_sgd(tx, mesh, outer, self.routing)
+        return make_local_sgd(tx, mesh, outer, self.routing, self.correct_drift)
 
     def outer(self, replicas: int, seed: int) -> dict[str, Any]:
         """Returns the arguments of `optim.noloco` and `optim.outer_step`."""
@@ -226,7 +230,8 @@ class Gossip:
     """bits per parameter that a replica sends in an exchange"""
     momentum: float | None = None
     """decay of the moving average through which updates reach the weights; if it and
-    direct are None, both are chosen to suit the inner optimizer and inner_steps"""
+    direct are None, both are chosen to suit the inner optimizer, inner_steps and the
+    number of replicas"""
     direct: float | None = None
     """fraction of an update that bypasses that average; above 1, it makes up for the
     inner optimizer's momentum"""
@@ -238,6 +243,9 @@ class Gossip:
     None: on accelerators, which need that to overlap"""
     inner_steps: int = 1
     """local steps for each exchange (H), which divide the traffic"""
+    correct_drift: bool = field(default=False, kw_only=True)
+    """correct each replica's gradient for its lasting difference from the others', if
+    they have different data; sends a tenth of a bit more per parameter and step"""
 
     def learning_rate(self, steps: int) -> optax.Schedule:
         """Returns the inner optimizer's schedule, if it has one."""
@@ -253,8 +261,12 @@ class Gossip:
         mesh: Mesh,
         seed: int,
         saved: int | None = None,
+        release: str = releases.CURRENT,
     ) -> Strategy:
-        """Returns the gossip strategy, whose neighbors do not depend on `seed`."""
+        """Returns the gossip strategy, whose neighbors do not depend on `seed`.
+
+        `momentum` and `direct` default to those of the `release` that began the run.
+        """
         from jaxlab.strategies import first_moment
         from jaxlab.strategies.gossip import make_gossip
 
@@ -264,10 +276,11 @@ class Gossip:
         names = "bits", "inner_steps", "momentum", "direct", "overlap", "fan_out"
         options = {name: getattr(self, name) for name in names}
         options["axis_size"] = saved or mesh.shape["replica"]
+        options["release"] = release
         is_unset = self.momentum is None and self.direct is None
         # The defaults suit an optimizer without momentum, and measuring takes seconds.
         should_measure = is_unset and find_momentum(self.inner) != 0
-        return make_gossip(tx, mesh, options, should_measure)
+        return make_gossip(tx, mesh, options, should_measure, self.correct_drift)
 
 
 OuterOptimizer = NoLoCo | Gossip

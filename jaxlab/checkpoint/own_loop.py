@@ -160,7 +160,11 @@ def resume(
 
 def _read_shapes(state: Any) -> _Shapes:
     flat = leaves.flatten(state)
-    return {leaf.name: tuple(getattr(leaf.value, "shape", ())) for leaf in flat.leaves}
+    shapes = {
+        leaf.name: tuple(getattr(leaf.value, "shape", ())) for leaf in flat.leaves
+    }
+    # The number of `Replicas` may change, and a restart takes any.
+    return {k: x[1:] if k.endswith("/stacked") else x for k, x in shapes.items()}
 
 
 def _report_other_shapes(resumed: _Shapes, saved: _Shapes) -> None:

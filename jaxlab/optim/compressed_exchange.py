@@ -40,6 +40,7 @@ class GossipSettings(NamedTuple):
     fan_out: bool | None
     axis_name: str = "replica"
     inner_steps: int = 1
+    hold: float = 0.0
 
 
 class Exchange(NamedTuple):

@@ -20,7 +20,13 @@ If the inner optimizer has a momentum already, `smoothing` raises `direct` to ca
 
 With local steps, only every H-th step exchanges and advances the average. In the steps
 between, s is zero and theta moves by `direct` u. The rest of u follows at later
-exchanges, which acts like DiLoCo's outer momentum.
+exchanges, which acts like DiLoCo's outer momentum. What an exchange leaves unsent is
+the replica's own noise, as far as the partners disagree. So the parameters hold most of
+it back, and at an exchange fall further behind by
+
+    (1 - momentum) hold rho (z_i - e),   rho = |s_i - s_j|^2 / (|s_i|^2 + |s_j|^2) <= 1
+
+That needs no buffer: the average releases it at later exchanges, when it has been sent.
 
 The state holds the distances z - theta and z - e, for which bfloat16 is enough. If
 anything else moves theta, z moves along, so that the pair's estimates stay equal.
@@ -31,7 +37,6 @@ This adaptation of CHOCO-SGD is ours; it is in neither the NoLoCo nor the DiLoCo
 """
 
 import math
-import numbers
 from typing import Any, NamedTuple
 
 import jax
@@ -50,8 +55,9 @@ from jaxlab.optim.compressed_exchange import GossipSettings
 from jaxlab.optim.compressed_step import gossip_step
 from jaxlab.optim.outer_update import as_update, map_present, mask_params
 from jaxlab.optim.pairing import neighbor_table
-from jaxlab.optim.settings import check_static
+from jaxlab.optim.settings import check_count, check_static
 from jaxlab.optim.smoothing import Default
+from jaxlab.system import releases
 
 UNKNOWN = float("inf")
 """Marks the expected parameters before the first step. NaN would stop `debug_nans`."""
@@ -123,7 +129,11 @@ def compressed_gossip(
 
     Unless `momentum` or `direct` is given, both are chosen for each array so that they
     make up for the inner optimizer's momentum. That is measured on tiny arrays when
-    `update` is first traced. Neither changes the size of the steps.
+    `update` is first traced. They then also follow the number of replicas, and with
+    local steps the parameters hold back part of what is not yet sent. None of this
+    changes the size of the steps.
+
+    If each replica has its own data, chain `correct_drift` before this.
 
     Args:
         inner: any optimizer, such as `optax.adamw(lr)`; gets `update`'s
@@ -135,7 +145,8 @@ def compressed_gossip(
         momentum: decay, at each exchange, of the moving average through which updates
             reach the parameters; a scalar or a schedule over steps.
         direct: the fraction of an update that bypasses that average. Above 1, the
-            parameters lead: 2.5 makes up for an inner momentum of 0.9.
+            parameters lead: 2.5 makes up for an inner momentum of 0.9, which suits
+            up to four replicas.
         overlap: send while the gradient is computed. Otherwise the message includes
             this step's update, which lowers the loss per step, but the step waits.
             With local steps it always does, since XLA overlaps no conditional.
@@ -190,7 +201,8 @@ def compressed_gossip(
         is_short = settings.inner_steps <= MAX_BFLOAT16_STEPS
         state_dtype = "bfloat16" if is_short else "float32"
     inner = optax.with_extra_args_support(inner)
-    find_smoothing = smoothing.cache_measurement(inner, settings.inner_steps)
+    group = smoothing.Group(axis_size, settings.inner_steps)
+    find_smoothing = smoothing.cache_measurement(inner, group)
 
     def init(params: optax.Params) -> GossipState | TrackedGossipState:
         exchanged = mask_params(params, mask)
@@ -255,11 +267,17 @@ def resolve_settings(
     overlap: bool,
     fan_out: bool | None,
     axis_name: str = "replica",
+    release: str = releases.CURRENT,
 ) -> GossipSettings:
-    """Checks the arguments of `compressed_gossip`, and derives those that are None."""
+    """Checks the arguments of `compressed_gossip`, and derives those that are None.
+
+    A run keeps the defaults of the `release` that began it.
+    """
     _check_sizes(axis_size, bits, inner_steps)
     _check_smoothing(momentum, direct)
-    default = smoothing.choose_smoothing(0.0, inner_steps=inner_steps)
+    group = smoothing.Group(axis_size, inner_steps, release)
+    default = smoothing.choose_smoothing(0.0, group=group)
+    is_unset = momentum is None and direct is None
     return GossipSettings(
         axis_size=axis_size,
         bits=bits,
@@ -269,6 +287,7 @@ def resolve_settings(
         fan_out=fan_out,
         axis_name=axis_name,
         inner_steps=inner_steps,
+        hold=default.hold if is_unset else 0.0,
     )
 
 
@@ -310,10 +329,7 @@ def _check_sizes(axis_size: int, bits: int, inner_steps: int) -> None:
         raise ValueError(f"axis_size is {axis_size}; it must be at least 1")
     if bits not in low_bit.BITS:
         raise ValueError(f"bits is {bits}; choose 1, 2, 4 or 8")
-    if not isinstance(inner_steps, numbers.Integral) or inner_steps < 1:
-        raise ValueError(
-            f"inner_steps is {inner_steps!r}; it must be an integer of at least 1"
-        )
+    check_count("inner_steps", inner_steps)
 
 
 def _check_smoothing(momentum: Any, direct: Any) -> None:

@@ -41,6 +41,7 @@ def gossip_step(
     default = Smoothing(
         momentum=_evaluate_schedule(settings.momentum, state.count),
         direct=_evaluate_schedule(settings.direct, state.count),
+        hold=settings.hold,
     )
     paths = [jax.tree_util.keystr(x) for x, _ in jax.tree.leaves_with_path(state.lag)]
     step = _exchange if settings.inner_steps == 1 else _exchange_if_due
@@ -132,7 +133,7 @@ def _exchange_if_due(
     def stay_local(replica: _Replica) -> _Replica:
         nothing = jnp.float32(0)
         leaves = [
-            _advance_leaf(leaf, update, nothing, nothing, own._replace(momentum=1.0))
+            _advance_leaf(leaf, update, nothing, nothing, Smoothing(1.0, own.direct))
             for leaf, update, own in zip(
                 replica.leaves, updates, smoothings, strict=True
             )
@@ -167,26 +168,43 @@ def _advance_leaf(
 ) -> _LeafState:
     """Moves one array's target, and lets the parameters follow it."""
     # `sent` and `received` are float32, so the common dtype is at least that wide.
+    momentum, direct, hold = smoothing
     update, sent, received, momentum, direct, theta, lag, *unsent = dtypes.promote(
-        update, sent, received, *smoothing, leaf.theta, leaf.lag, *leaf.unsent
+        update, sent, received, momentum, direct, leaf.theta, leaf.lag, *leaf.unsent
     )
+    # This partner's estimate moves by (sent + received) / 2.
+    left_unsent = unsent[0] - sent + update
     target_move = update + (received - sent) / 2
     distance = lag + target_move  # from the old parameters to the new target
     # The lag z - theta is (1 - direct) (z - EMA(z)), so a step of the average makes it
     # momentum (lag + (1 - direct) target_move).
+    new_lag = momentum * (distance - direct * target_move)
+    if hold:
+        noise = _measure_disagreement(sent, received) * left_unsent
+        new_lag += (1 - momentum) * hold * noise
     # What rounding takes from the lag goes to the parameters, and the reverse.
-    new_lag = _round(momentum * (distance - direct * target_move), like=leaf.lag)
+    new_lag = _round(new_lag, like=leaf.lag)
     new_theta = _round(theta + (distance - new_lag), like=leaf.theta)
     new_lag = distance - (new_theta - theta)
 
     # The estimates shared with the other neighbors stay, while the target moves.
     queue = [x + target_move for x in unsent[1:]]
-    # This partner's estimate moves by (sent + received) / 2, and it goes to the back.
-    queue.append(unsent[0] - sent + update)
+    queue.append(left_unsent)  # this partner goes to the back
 
     new_lag = new_lag.astype(leaf.lag.dtype)
     queue = [x.astype(leaf.lag.dtype) for x in queue]
     return _LeafState(new_theta.astype(leaf.theta.dtype), new_lag, queue)
+
+
+def _measure_disagreement(sent: jax.Array, received: jax.Array) -> jax.Array:
+    """Returns 1 for unrelated or opposed messages, and 0 for equal ones.
+
+    What both partners have to send, such as newly loaded weights, is no noise. The
+    zeros of a refused exchange give 0 too.
+    """
+    difference = jnp.sum(jnp.square(sent - received))
+    total = jnp.sum(jnp.square(sent) + jnp.square(received))
+    return jnp.minimum(difference / jnp.where(total > 0, total, 1), 1)
 
 
 def _select_exchanged(lag: optax.Updates, tree: optax.Params) -> list[Any]:

@@ -1,5 +1,6 @@
 """Settings of the outer step, and their validation."""
 
+import numbers
 import warnings
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -72,8 +73,10 @@ def check_settings(settings: OuterSettings, inner_steps: int | None) -> None:
         group_size=settings.group_size,
         seed=settings.seed,
     )
-    if inner_steps is not None and inner_steps < 1:
-        raise ValueError(f"inner_steps is {inner_steps}; it must be at least 1")
+    if inner_steps is not None and (inner_steps < 1 or inner_steps is True):
+        raise ValueError(
+            f"inner_steps is {inner_steps}; it must be at least 1, as a number"
+        )
     if settings.axis_size < 1:
         raise ValueError(f"axis_size is {settings.axis_size}; it must be at least 1")
     if settings.exchange not in ("fused", "pair"):
@@ -111,6 +114,13 @@ def check_static(**values: object) -> None:
             f"{', '.join(arrays)} must be Python integers: with "
             f"optax.inject_hyperparams, pass static_args={arrays}"
         )
+
+
+def check_count(name: str, value: Any) -> None:
+    """Raises ValueError unless a value is an integer of at least 1; True is none."""
+    is_integer = isinstance(value, numbers.Integral) and not isinstance(value, bool)
+    if not is_integer or value < 1:
+        raise ValueError(f"{name} is {value!r}; it must be an integer of at least 1")
 
 
 def _check_stability(

@@ -9,6 +9,10 @@ removing the inner momentum before the exchange, and it needs no further state.
 With H local steps, the average advances once in H steps, so its delay is H times as
 long. The sum then grows by a step for each further local step, which gives the other
 replicas' updates the time to arrive.
+
+`direct` also scales a replica's own updates before its neighbors have averaged them.
+The more replicas there are, the more of an update is noise that their mean lacks. So
+beyond four replicas, `direct` falls towards a limit that depends only on H.
 """
 
 from collections.abc import Callable, Mapping
@@ -19,16 +23,18 @@ import numpy as np
 import optax
 
 from jaxlab.optim.momentum import UNDOES_CHANGES, NotMeasurableError, measure_response
+from jaxlab.system import releases
 from jaxlab.system.logs import get_logger
 
 logger = get_logger(__name__)
 
 
 class Smoothing(NamedTuple):
-    """The arguments of `compressed_gossip` with these names."""
+    """How the parameters follow their target; see `compressed_gossip`'s module."""
 
     momentum: Any
     direct: Any
+    hold: float = 0.0
 
 
 class Default(float):
@@ -44,20 +50,31 @@ RARE_MOMENTUM = 0.5
 """The limit of the momentum for many local steps, which is also NoLoCo's default."""
 MIN_LOCAL_DIRECT = 0.5
 """`direct` scales the local steps, and shorter ones than this learned less."""
+HOLD = 0.7
+"""The `hold` with local steps. Without them, too little is unsent to matter."""
+FEW_REPLICAS = 4
+"""The replicas up to which `direct` makes up for all of the inner momentum."""
 Measurement = Callable[[optax.Updates, Mapping[str, Any]], dict[str, Smoothing]]
 """Maps the gradients and `update`'s keywords to each array's smoothing."""
 
 
-def cache_measurement(
-    inner: optax.GradientTransformation, inner_steps: int
-) -> Measurement:
+class Group(NamedTuple):
+    """The settings of a group of replicas on which the smoothing depends."""
+
+    axis_size: int = 1
+    inner_steps: int = 1
+    release: str = releases.CURRENT
+    """The release that began the run. Before 0.9, nothing faded or was held back."""
+
+
+def cache_measurement(inner: optax.GradientTransformation, group: Group) -> Measurement:
     """Returns `measure_smoothing`, which then runs once for each kind of tree."""
     measured: dict[Any, dict[str, Smoothing]] = {}
 
     def measure(grads: optax.Updates, extra: Mapping[str, Any]) -> dict[str, Smoothing]:
         structure = jax.tree.structure(grads), *map(np.ndim, jax.tree.leaves(grads))
         if structure not in measured:
-            measured[structure] = measure_smoothing(inner, grads, extra, inner_steps)
+            measured[structure] = measure_smoothing(inner, grads, extra, group)
         return measured[structure]
 
     return measure
@@ -67,7 +84,7 @@ def measure_smoothing(
     inner: optax.GradientTransformation,
     grads: optax.Updates,
     extra: Mapping[str, Any],
-    inner_steps: int,
+    group: Group,
 ) -> dict[str, Smoothing]:
     """Returns the smoothing of each trained array by its `keystr`, or else warns.
 
@@ -77,8 +94,8 @@ def measure_smoothing(
     try:
         response = measure_response(inner, grads, extra)
     except NotMeasurableError as error:
-        without = choose_smoothing(0.0, inner_steps=inner_steps)
-        usual = choose_smoothing(0.9, inner_steps=inner_steps)
+        without = choose_smoothing(0.0, group=group)
+        usual = choose_smoothing(0.9, group=group)
         logger.warning(
             f"compressed_gossip cannot measure its optimizer's momentum ({error}), and "
             f"assumes none: pass direct={without.direct} to confirm that, "
@@ -88,17 +105,20 @@ def measure_smoothing(
     if response.undoes_changes:
         raise ValueError(UNDOES_CHANGES)
     return {
-        path: choose_smoothing(decay, response.period, inner_steps)
+        path: choose_smoothing(decay, response.period, group)
         for path, decay in response.decays.items()
     }
 
 
 def choose_smoothing(
-    decay: float | None, period: int = 1, inner_steps: int = 1
+    decay: float | None,
+    period: int = 1,
+    group: Group = Group(),  # noqa: B008  (immutable)
 ) -> Smoothing:
     """Returns the smoothing for an optimizer that updates every `period` steps."""
     if decay is None:  # the inner momentum stays, so gossip adds none
         return Smoothing(momentum=0.0, direct=1.0)
+    inner_steps = group.inner_steps
     wanted = (1 - DEFAULT.direct) * _compute_delay(DEFAULT.momentum) + (inner_steps - 1)
     excess = period * _compute_delay(decay) - wanted
 
@@ -110,7 +130,14 @@ def choose_smoothing(
     direct = round(1 + excess / (inner_steps * _compute_delay(momentum)), 2)
     if inner_steps > 1:
         direct = max(direct, MIN_LOCAL_DIRECT)
-    return Smoothing(momentum, direct)
+    if releases.is_before(group.release, "0.9"):
+        return Smoothing(momentum, direct)
+
+    limit = (inner_steps + 2) / (3 * inner_steps)  # 1 without local steps, 0.4 with ten
+    if direct > limit and group.axis_size > FEW_REPLICAS:
+        fade = (FEW_REPLICAS / group.axis_size) ** 2
+        direct = round(limit + (direct - limit) * fade, 2)
+    return Smoothing(momentum, direct, HOLD if inner_steps > 1 else 0.0)
 
 
 def _compute_delay(decay: float) -> float:

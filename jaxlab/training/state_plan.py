@@ -136,6 +136,12 @@ def _build_strategy(
         if not isinstance(source, config.NoLoCo):
             raise ConfigError(f"pairs are for NoLoCo, not for {type(source).__name__}")
         return source.replicas(tx, mesh, run.seed, replicas_saved, pairs)
+    # A subclass's own method need not take a release.
+    if (
+        isinstance(source, config.Gossip)
+        and type(source).replicas is config.Gossip.replicas
+    ):
+        return source.replicas(tx, mesh, run.seed, replicas_saved, run.data.release)
     if implements(source, SupportsReplicas):
         return source.replicas(tx, mesh, run.seed, replicas_saved)
     return DataParallel(tx)

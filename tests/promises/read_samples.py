@@ -693,17 +693,20 @@ def train_gossip(steps: int, replicas: int = 4, **settings: Any) -> dict[str, An
     }
 
 
-def read_gossip_loop() -> dict[str, Any]:
-    """Resumes that loop with 0.6.0's default of `direct`, and with today's.
+def read_gossip_loop(
+    steps: int = 10, direct: float = 0.25, **settings: Any
+) -> dict[str, Any]:
+    """Resumes that loop with its release's default of `direct`, and with today's.
 
-    Only the first continues as in 0.6.0, which let the two momenta add up.
+    Only the first continues as in that release: 0.6.0 let the two momenta add up, and
+    0.8.0 had one default for any number of replicas.
     """
     shutil.copytree("own_loop", "today/own_loop")
-    explicit = train_gossip(steps=10, direct=0.25)
+    explicit = train_gossip(steps, direct=direct, **settings)
     with contextlib.chdir("today"):
-        default = train_gossip(steps=10)
+        default = train_gossip(steps, **settings)
     assert default["restored"] == explicit["restored"]
-    # Three steps at a learning rate of 0.03 cannot take the two further apart.
+    # A few steps at a learning rate of 0.03 cannot take the two further apart.
     np.testing.assert_allclose(default["trained"], explicit["trained"], atol=0.2)
     return explicit
 
@@ -1366,7 +1369,7 @@ READERS = {
         "accumulated": read_accumulated,
         "gossip": lambda: {
             "run": repeat_command(LOCAL_STEPS_ARGV, "noloco/replica_std"),
-            "own loop": train_gossip(steps=24, replicas=8, inner_steps=4),
+            "own loop": read_gossip_loop(24, direct=1.4, replicas=8, inner_steps=4),
         },
         "health": read_restarting_job,
         "agent": read_pointer,

@@ -20,7 +20,9 @@ def quantize(x, bits):
     return np.concatenate(result)
 
 
-def train(start, updates, table, *, bits, momentum, direct, overlap, inner_steps=1):
+def train(
+    start, updates, table, *, bits, momentum, direct, overlap, inner_steps=1, hold=0
+):
     """Returns the parameters after these inner updates, [steps, replicas, elements]."""
     target, average = start.copy(), start.copy()
     estimates = [start.copy() for _ in table]
@@ -34,5 +36,10 @@ def train(start, updates, table, *, bits, momentum, direct, overlap, inner_steps
         sent = np.stack([quantize(x, bits) for x in known - estimate])
         estimate += (sent + sent[partner]) / 2
         target = target + update + (sent[partner] - sent) / 2
-        average = momentum * average + (1 - momentum) * target
+        difference = np.sum((sent - sent[partner]) ** 2, axis=1, keepdims=True)
+        total = np.sum(sent**2 + sent[partner] ** 2, axis=1, keepdims=True)
+        noise = np.minimum(difference / total, 1) * (target - estimate)
+        # The average has a weight of 1 - direct in the parameters.
+        followed = target - hold * noise / (1 - direct)
+        average = momentum * average + (1 - momentum) * followed
     return direct * target + (1 - direct) * average

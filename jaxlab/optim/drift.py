@@ -1,0 +1,214 @@
+"""Corrects the drift of replicas that each have their own data.
+
+Adam, Muon and clipping normalize each replica's own gradient. If the replicas' data
+differ, the mean of their updates can thus be zero where the mean of their gradients is
+not, and no averaging of weights cures that. So each replica subtracts a control variate
+c from its gradient g, as in SCAFFOLD (Karimireddy et al., arXiv 1910.06378). It learns
+how g differs from the mean over the replicas, by comparing with its neighbors in turn:
+
+    g_i <- g_i - c_i                 in every step
+    s_i  = q(mean of g_i)            at one bit, over the steps since the last exchange
+    c_i <- c_i + (s_i - s_j) / 4
+
+One partner adds what the other subtracts, so the c sum to zero, and the mean gradient
+is unchanged. They come to rest when the corrected gradients agree in sign on average.
+Near a minimum, where the mean gradient is small, that leaves almost no difference.
+"""
+
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from jaxlab.optim import compressed_exchange, inner_axes
+from jaxlab.optim.compressed_exchange import GossipSettings
+from jaxlab.optim.settings import OuterSettings, check_axis, check_count, check_static
+
+EVERY = 10
+"""The default steps between exchanges, which then cost a tenth of a bit."""
+BITS = 1
+GAIN = 0.25
+"""Half would equalize a pair at once, but puts more of the noise into the variates."""
+MAX_RATIO = 2.0
+"""A message counts as at most this many times as large as the partner's. One outlying
+batch, which the optimizer would clip, then cannot spoil the gradients after it."""
+
+
+class Variates(NamedTuple):
+    """One replica's arrays, in float32, so that rounding keeps the sum of c at zero."""
+
+    control: optax.Updates
+    """The control variate c."""
+    gradient_sum: optax.Updates
+    """The corrected gradients since the last exchange."""
+
+
+class DriftState(NamedTuple):
+    """State of `correct_drift`; `count` must be identical on all replicas."""
+
+    count: jax.Array
+    variates: Variates
+
+
+def correct_drift(
+    *,
+    axis_size: int,
+    every: int | None = None,
+    axis_name: str = "replica",
+) -> optax.GradientTransformation:
+    """Corrects the gradients of replicas that each have their own data.
+
+    Chain it before `compressed_gossip` or `noloco`. It sends `(1 + 1/16) / every` bits
+    per parameter and step to one neighbor, and keeps 8 bytes per parameter. A gradient
+    that is not finite is passed on, but those of its values never enter the state.
+
+    Args:
+        axis_size: number of replicas.
+        every: steps between exchanges. None is 10.
+        axis_name: mesh or vmap axis of the replicas.
+
+    Returns:
+        An optax transformation of gradients.
+
+    Raises:
+        ValueError: for invalid arguments, or complex parameters; at trace time, for a
+            missing or mismatched axis.
+
+    Examples:
+        Three replicas pull the weight to 0, and one to 8. Without the correction,
+        Adam would end near their median.
+
+        >>> import jax.numpy as jnp, optax
+        >>> from jaxlab import optim
+        >>> tx = optax.chain(
+        ...     optim.correct_drift(axis_size=4),
+        ...     optim.compressed_gossip(optax.adam(0.02), axis_size=4),
+        ... )
+        >>> def step(w, state, x):
+        ...     updates, state = tx.update(w - x[0], state, w)
+        ...     return w + updates, state
+        >>> step, w, state = optim.replicate_step(step, 4), 0.0, tx.init(0.0)
+        >>> for _ in range(600):
+        ...     w, state = step(w, state, jnp.array([0.0, 0.0, 0.0, 8.0]))
+        >>> round(float(w))
+        2
+    """
+    check_static(axis_size=axis_size, every=every)
+    settings = make_settings(axis_size, EVERY if every is None else every, axis_name)
+
+    def init(params: optax.Params) -> DriftState:
+        return DriftState(jnp.zeros((), jnp.int32), init_variates(params))
+
+    def update(
+        updates: optax.Updates, state: Any, params: optax.Params | None = None
+    ) -> tuple[optax.Updates, DriftState]:
+        del params
+        check_axis(OuterSettings(axis_size, axis_name=axis_name), state)
+        updates, variates = subtract_control(updates, state.variates)
+        variates = exchange_if_due(settings, variates, state.count)
+        count = optax.safe_increment(state.count)
+        return updates, state._replace(count=count, variates=variates)
+
+    return optax.GradientTransformation(init, update)
+
+
+def make_settings(
+    axis_size: int, every: int = EVERY, axis_name: str = "replica"
+) -> GossipSettings:
+    """Returns the settings of the exchanges, which send what gossip's would."""
+    check_count("axis_size", axis_size)
+    check_count("every", every)
+    return GossipSettings(
+        axis_size=axis_size,
+        bits=BITS,
+        momentum=None,
+        direct=None,
+        overlap=False,
+        fan_out=False,  # XLA overlaps no conditional anyway
+        axis_name=axis_name,
+        inner_steps=every,
+    )
+
+
+def init_variates(params: optax.Params) -> Variates:
+    """Returns the arrays of a replica that has not yet compared its gradients."""
+    if any(map(jnp.iscomplexobj, jax.tree.leaves(params))):
+        raise ValueError("correct_drift needs real parameters")
+    return Variates(
+        control=optax.tree.zeros_like(params, jnp.float32),
+        gradient_sum=optax.tree.zeros_like(params, jnp.float32),
+    )
+
+
+def subtract_control(
+    grads: optax.Updates, variates: Variates
+) -> tuple[optax.Updates, Variates]:
+    """Corrects one step's gradients, and adds them to the sum; it sends nothing."""
+
+    def subtract(gradient: Any, control: Any) -> Any:
+        if not _is_trained(gradient):
+            return gradient
+        return (gradient - control).astype(jnp.result_type(gradient))
+
+    def accumulate(gradient: Any, total: Any) -> Any:
+        if not _is_trained(gradient):
+            return total
+        finite = jnp.where(jnp.isfinite(gradient), gradient, 0)
+        return total + finite.astype(total.dtype)
+
+    grads = jax.tree.map(subtract, grads, variates.control, is_leaf=_is_none)
+    sums = jax.tree.map(accumulate, grads, variates.gradient_sum, is_leaf=_is_none)
+    return grads, variates._replace(gradient_sum=sums)
+
+
+def _is_none(x: object) -> bool:
+    return x is None
+
+
+def _is_trained(gradient: Any) -> bool:
+    """Returns whether there is a gradient; frozen and integer leaves have none."""
+    if gradient is None or getattr(gradient, "dtype", None) == jax.dtypes.float0:
+        return False
+    return jnp.issubdtype(jnp.result_type(gradient), jnp.floating)
+
+
+def exchange_if_due(
+    settings: GossipSettings, variates: Variates, count: jax.Array
+) -> Variates:
+    """Moves the control variates, if an exchange is due after the step `count`."""
+    if settings.axis_size == 1:
+        return variates._replace(
+            gradient_sum=optax.tree.zeros_like(variates.gradient_sum)
+        )
+    number, position = jnp.divmod(count, settings.inner_steps)
+
+    def exchange(variates: Variates) -> Variates:
+        sums, treedef = jax.tree.flatten(variates.gradient_sum)
+        means = [total / settings.inner_steps for total in sums]
+        result = compressed_exchange.exchange(settings, means, means, number)
+        controls = jax.tree.leaves(variates.control)
+        controls = map(_move_control, controls, result.sent, result.received)
+        zeros = optax.tree.zeros_like(variates.gradient_sum)
+        return Variates(treedef.unflatten(controls), zeros)
+
+    return jax.lax.cond(
+        position == settings.inner_steps - 1,
+        lambda x: inner_axes.cast_varying(exchange(x), settings.axis_name),
+        lambda x: inner_axes.cast_varying(x, settings.axis_name),
+        variates,
+    )
+
+
+def _move_control(
+    control: jax.Array, sent: jax.Array, received: jax.Array
+) -> jax.Array:
+    """Returns one array's control variate after an exchange."""
+    own_norm = optax.tree.norm(sent)
+    partner_norm = optax.tree.norm(received)
+    limit = MAX_RATIO * jnp.minimum(own_norm, partner_norm)
+
+    def clip(message: jax.Array, norm: jax.Array) -> jax.Array:
+        return message * jnp.where(norm > limit, limit / jnp.maximum(norm, 1e-30), 1)
+
+    return control + GAIN * (clip(sent, own_norm) - clip(received, partner_norm))
