@@ -8,7 +8,10 @@ eight trials on a small model, with a seed and text for tuning only. Its best se
 then confirmed with two new seeds:
 
 - `bits` trains a model of twice the width and a million parameters, at half the rate.
-- `sixteen` trains the small model with sixteen replicas, each with the same batch.
+- `replicas` trains the small model with 4, 16 and 64 replicas, each with the same
+  batch. With sixteen, each contender gets four more trials. With 64, it takes that
+  setting, with the rate raised by `LR_FACTOR` if it rose from four to sixteen, and runs
+  on one seed.
 - `clock` trains the small model in four processes on limited links, and needs an idle
   machine. Data parallelism gets the shortest run that reaches gossip's loss, with a
   schedule of that length.
@@ -51,7 +54,7 @@ LINKS = Links((10.0,) * REPLICAS, round_trip=0.005)
 SHORTER_RUNS = range(200, STEPS + 1, 50)
 """The lengths among which data parallelism takes the first that matches gossip."""
 
-Part = Literal["bits", "sixteen", "clock"]
+Part = Literal["bits", "replicas", "clock"]
 Setting = dict[str, Any]
 """Fields of an `Arm` and of its `Rates`."""
 
@@ -81,8 +84,8 @@ def _sparseloco(top_k: int, more_often: Setting) -> Contender:
     return Contender(start, [more_often, {"outer_lr": 0.6}, {"momentum": 0.85}])
 
 
-def _gossip(bits: int, interval: int) -> Contender:
-    start = dict(method="gossip", bits=bits, interval=interval)
+def _gossip(bits: int, interval: int, **setting: Any) -> Contender:
+    start = dict(method="gossip", bits=bits, interval=interval, **setting)
     return Contender(start, NO_OUTER_CHANGES)
 
 
@@ -98,18 +101,29 @@ CONTENDERS = {
     "gossip 0.1": _gossip(1, 10),
     "gossip 0.03": _gossip(1, 30),
     "gossip 2": _gossip(2, 1),
+    "waiting gossip 2": _gossip(2, 1, overlap=False),
 }
 WITH_ADAMW = "data parallel", "NoLoCo", "SparseLoCo 0.1", "gossip 0.1", "gossip 2"
-ROWS = [(x, "muon") for x in CONTENDERS] + [(x, "adamw") for x in WITH_ADAMW]
-SIXTEEN = "data parallel", "NoLoCo", "MuLoCo 0.1", "gossip 0.1"
-"""SparseLoCo's all-gather would send five times as much as with four replicas."""
+ROWS = [(x, "muon") for x in CONTENDERS if x != "waiting gossip 2"]
+ROWS += [(x, "adamw") for x in WITH_ADAMW]
+SCALING = {
+    ("data parallel", "muon"): (4, 16, 64),
+    ("gossip 2", "muon"): (4, 16, 64),
+    ("waiting gossip 2", "muon"): (4, 16),
+    ("gossip 0.1", "muon"): (4, 16, 64),
+    ("MuLoCo 0.1", "muon"): (4, 16),
+    ("data parallel", "adamw"): (4, 16),
+    ("gossip 2", "adamw"): (4, 16),
+}
+"""The numbers of replicas of each row of `replicas`. SparseLoCo's all-gather would send
+five times as much with sixteen as with four."""
 
 
 @dataclasses.dataclass(frozen=True)
 class Options:
     """Held-out loss against bits and against time, as JSON."""
 
-    parts: tuple[Part, ...] = ("bits", "sixteen", "clock")
+    parts: tuple[Part, ...] = ("bits", "replicas", "clock")
     """the measurements to take"""
     out: str = "runs/gossip_benchmark"
     """folder for finished runs"""
@@ -148,18 +162,27 @@ def change_setting(setting: Setting, change: Setting) -> Setting:
     return changed
 
 
-def tune(out: str, name: str, inner: str) -> Setting:
-    """Returns the best of a contender's eight trials on the tuning seed."""
+def tune(out: str, name: str, inner: str, replicas: int = REPLICAS) -> Setting:
+    """Returns a contender's best setting for 4, 16 or 64 replicas."""
+    if replicas == 64:
+        few, many = (tune(out, name, inner, n) for n in (REPLICAS, 16))
+        factor = LR_FACTOR if many["lr"] > few["lr"] else 1
+        return change_setting(many, {"lr_factor": factor})
     contender = CONTENDERS[name]
-    score = partial(train, out, TUNING, REPLICAS, seed=TUNING_SEED)
+    score = partial(train, out, TUNING, replicas, seed=TUNING_SEED)
 
     def attempt(best: Setting, change: Setting) -> Setting:
         return min(best, change_setting(best, change), key=score)
 
-    start = contender.start | {"inner": inner, "lr": START_LR[inner]}
+    if replicas == REPLICAS:
+        start = contender.start | {"inner": inner, "lr": START_LR[inner]}
+        changes = contender.changes + INNER_CHANGES
+    else:
+        start = tune(out, name, inner)
+        changes = [{"b1": 0.9 if start.get("b1", 0.9) < 0.9 else 0.8}]
     best = attempt(start, {"lr_factor": LR_FACTOR})
     best = attempt(best, {"lr_factor": 1 / LR_FACTOR if best is start else LR_FACTOR})
-    for change in contender.changes + INNER_CHANGES:
+    for change in changes:
         best = attempt(best, change)
     return best
 
@@ -169,12 +192,15 @@ def confirm(
 ) -> dict[str, Any]:
     """Returns a contender's setting, bits and losses on the reported seeds."""
     setting = change_setting(
-        tune(out, name, inner), {"lr_factor": TUNING.width / sizes.width}
+        tune(out, name, inner, replicas), {"lr_factor": TUNING.width / sizes.width}
     )
-    losses = [train(out, sizes, replicas, setting, seed) for seed in SEEDS]
+    is_costly = replicas * sizes.width > 16 * TUNING.width
+    seeds = SEEDS[:1] if is_costly else SEEDS
+    losses = [train(out, sizes, replicas, setting, seed) for seed in seeds]
     sent = count_bits(split_setting(setting)[0], load_task(sizes).shapes, replicas)
     return {
         "name": name,
+        "replicas": replicas,
         "setting": setting,
         "bits": round(sent, 4),
         "loss": round(statistics.mean(losses), 4),
@@ -213,7 +239,11 @@ def main(arguments: list[str]) -> None:
     out = options.out
     parts = {
         "bits": lambda: [confirm(out, *row, LARGE, REPLICAS) for row in ROWS],
-        "sixteen": lambda: [confirm(out, x, "muon", SMALL, 16) for x in SIXTEEN],
+        "replicas": lambda: [
+            confirm(out, *row, SMALL, n)
+            for row, sizes in SCALING.items()
+            for n in sizes
+        ],
         "clock": lambda: compare_by_clock(out),
     }
     report = {"benchmark": "gossip"}

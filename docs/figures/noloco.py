@@ -1,6 +1,6 @@
-"""Plots held-out loss against bits sent, for gossip and its rivals.
+"""Plots held-out loss against the number of replicas, for gossip and its rivals.
 
-    python -m benchmarks.noloco.gossip > gossip.json
+    python -m benchmarks.noloco.gossip --parts replicas > gossip.json
     python docs/figures/noloco.py gossip.json
 
 Writes noloco.svg beside this file. Points are means over the seeds, and bars their
@@ -20,30 +20,28 @@ matplotlib.rcParams["svg.hashsalt"] = "jaxlab"  # reproducible output
 matplotlib.rcParams["svg.fonttype"] = "none"
 from matplotlib import pyplot as plt  # noqa: E402
 
-METHODS = {
-    "gossip": ("Compressed gossip", "#0072B2", "o"),
-    "sparseloco": ("SparseLoCo", "#D55E00", "s"),
-    "muloco": ("MuLoCo", "#E69F00", "^"),
-    "noloco": ("NoLoCo", "#009E73", "D"),
-    "dp": ("Data parallelism", "#777777", "*"),
+CONTENDERS = {
+    "gossip 0.1": ("Gossip, 0.1 bit", "#56B4E9", "s"),
+    "MuLoCo 0.1": ("MuLoCo, 0.1 bit", "#E69F00", "^"),
+    "gossip 2": ("Gossip, 2 bits", "#0072B2", "o"),
+    "data parallel": ("Data parallelism, 24 to 32 bits", "#777777", "*"),
 }
 OPTIMIZERS = {"muon": "Muon", "adamw": "AdamW"}
-TICKS = 0.03, 0.1, 0.3, 1, 3, 10, 30
 
 
-def plot_method(axes: Any, rows: list[dict], method: str) -> None:
-    """Draws the rows of one method."""
-    own = [row for row in rows if row["setting"]["method"] == method]
+def plot_contender(axes: Any, rows: list[dict], name: str) -> None:
+    """Draws the rows of one contender."""
+    own = [row for row in rows if row["name"] == name]
     if not own:
         return
-    own.sort(key=lambda row: row["bits"])
-    losses = np.array([row["losses"] for row in own])
-    mean = losses.mean(1)
-    label, color, marker = METHODS[method]
+    mean = np.array([row["loss"] for row in own])
+    low = np.array([min(row["losses"]) for row in own])
+    high = np.array([max(row["losses"]) for row in own])
+    label, color, marker = CONTENDERS[name]
     axes.errorbar(
-        [row["bits"] for row in own],
+        [row["replicas"] for row in own],
         mean,
-        [mean - losses.min(1), losses.max(1) - mean],
+        np.abs([mean - low, high - mean]),
         label=label,
         color=color,
         marker=marker,
@@ -52,15 +50,18 @@ def plot_method(axes: Any, rows: list[dict], method: str) -> None:
 
 def main(path: str) -> None:
     """Plots the benchmark report at `path`."""
-    rows = json.loads(Path(path).read_text())["bits"]
-    figure, panels = plt.subplots(1, 2, figsize=(9, 3.8), layout="constrained")
-    for axes, (inner, name) in zip(panels, OPTIMIZERS.items(), strict=True):
+    rows = json.loads(Path(path).read_text())["replicas"]
+    figure, panels = plt.subplots(
+        1, 2, figsize=(9, 3.8), layout="constrained", sharey=True
+    )
+    for axes, (inner, title) in zip(panels, OPTIMIZERS.items(), strict=True):
         own = [row for row in rows if row["setting"]["inner"] == inner]
-        for method in METHODS:
-            plot_method(axes, own, method)
-        axes.set(title=f"Four replicas with {name}", xscale="log")
-        axes.set(xlabel="bits sent per parameter and step")
-        axes.set_xticks(TICKS, list(map(str, TICKS)))
+        for name in CONTENDERS:
+            plot_contender(axes, own, name)
+        axes.set(title=f"With {title}", xscale="log", xlabel="replicas")
+        counts = sorted({row["replicas"] for row in own})
+        axes.set_xticks(counts, list(map(str, counts)))
+        axes.minorticks_off()
         axes.grid(alpha=0.3)
     panels[0].set(ylabel="held-out loss, nats per byte")
     panels[0].legend(fontsize="small")

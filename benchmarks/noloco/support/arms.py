@@ -33,6 +33,8 @@ class Arm(NamedTuple):
     """Values that SparseLoCo sends of 4,096."""
     nesterov: bool = False
     """Whether NoLoCo's outer momentum is Nesterov's."""
+    overlap: bool = True
+    """Whether gossip sends while it computes the gradient."""
 
 
 class Rates(NamedTuple):
@@ -70,6 +72,7 @@ def build(arm: Arm, rates: Rates, replicas: int) -> Any:
         axis_size=replicas,
         bits=arm.bits,
         inner_steps=arm.interval,
+        overlap=arm.overlap,
         track_params=False,
     )
 
