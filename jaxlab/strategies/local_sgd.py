@@ -139,8 +139,8 @@ def add_drift_correction(
     `LocalSGD` takes the exchange separately.
     """
 
-    def update(grads: optax.Updates, state: Any, params: Any = None) -> Any:
-        return drift.subtract_control(grads, state)
+    def update(updates: optax.Updates, state: Any, params: Any = None) -> Any:
+        return drift.subtract_control(updates, state)
 
     return optax.chain(optax.GradientTransformation(drift.init_variates, update), tx)
 

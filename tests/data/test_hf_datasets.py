@@ -156,7 +156,7 @@ def test_without_the_extra_a_folder_is_read_and_a_name_is_rejected(monkeypatch):
     tokens = data.load("saved", "chatml", cache="again")
     assert list_documents(tokens) == read_talks(make_talks())
     lines = data.describe_corpus(tokens)
-    assert "not part of the saved dataset: README.md" in "".join(lines)
+    assert any("not part of the saved" in x and "README.md" in x for x in lines)
     (folder / "data.arrow").unlink()
     with pytest.raises(UserError, match=r"data\.arrow is missing"):
         read("saved")

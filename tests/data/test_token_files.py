@@ -279,7 +279,7 @@ def test_stale_temporary_folders_are_removed(corpus, cache):
 
 
 def test_a_bad_corpus_leaves_nothing_behind(corpus, cache):
-    (corpus / "99.txt").write_bytes(b"abc\xff")
+    (corpus / "99.txt").write_bytes(b"abc\xff" * 10_000)  # most of the corpus
     with pytest.raises(UserError, match="99.txt is not UTF-8 at byte 3"):
         prepare(str(corpus), "bpe:300", cache=cache)
     assert [path for path in cache.iterdir() if path.is_dir()] == []

@@ -36,10 +36,12 @@ def train(
         sent = np.stack([quantize(x, bits) for x in known - estimate])
         estimate += (sent + sent[partner]) / 2
         target = target + update + (sent[partner] - sent) / 2
-        difference = np.sum((sent - sent[partner]) ** 2, axis=1, keepdims=True)
-        total = np.sum(sent**2 + sent[partner] ** 2, axis=1, keepdims=True)
-        noise = np.minimum(difference / total, 1) * (target - estimate)
-        # The average has a weight of 1 - direct in the parameters.
-        followed = target - hold * noise / (1 - direct)
+        followed = target
+        if hold:
+            difference = np.sum((sent - sent[partner]) ** 2, axis=1, keepdims=True)
+            total = np.sum(sent**2 + sent[partner] ** 2, axis=1, keepdims=True)
+            noise = np.minimum(difference / total, 1) * (target - estimate)
+            # The average has a weight of 1 - direct in the parameters.
+            followed = target - hold * noise / (1 - direct)
         average = momentum * average + (1 - momentum) * followed
     return direct * target + (1 - direct) * average
