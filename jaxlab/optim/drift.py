@@ -21,7 +21,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jaxlab.optim import compressed_exchange, inner_axes
+from jaxlab.optim import compressed_exchange, gossip, inner_axes
 from jaxlab.optim.compressed_exchange import GossipSettings
 from jaxlab.optim.settings import OuterSettings, check_axis, check_count, check_static
 
@@ -30,9 +30,10 @@ EVERY = 10
 BITS = 1
 GAIN = 0.25
 """Half would equalize a pair at once, but puts more of the noise into the variates."""
-MAX_RATIO = 2.0
-"""A message counts as at most this many times as large as the partner's. One outlying
-batch, which the optimizer would clip, then cannot spoil the gradients after it."""
+MAX_RATIO = 4.0
+"""A gradient counts as at most this many times as large as the replica's usual ones.
+One outlying batch, which the optimizer would clip, then cannot spoil later steps."""
+NORM_DECAY = 0.9
 
 
 class Variates(NamedTuple):
@@ -42,6 +43,8 @@ class Variates(NamedTuple):
     """The control variate c."""
     gradient_sum: optax.Updates
     """The corrected gradients since the last exchange."""
+    usual_norm: jax.Array
+    """float32[]: the moving average of their norm; 0 before the first."""
 
 
 class DriftState(NamedTuple):
@@ -61,7 +64,7 @@ def correct_drift(
 
     Chain it before `compressed_gossip` or `noloco`. It sends `(1 + 1/16) / every` bits
     per parameter and step to one neighbor, and keeps 8 bytes per parameter. A gradient
-    that is not finite is passed on, but those of its values never enter the state.
+    that is not finite is passed on, and never enters the state.
 
     Args:
         axis_size: number of replicas.
@@ -105,7 +108,7 @@ def correct_drift(
     ) -> tuple[optax.Updates, DriftState]:
         del params
         check_axis(OuterSettings(axis_size, axis_name=axis_name), state)
-        updates, variates = subtract_control(updates, state.variates)
+        updates, variates = subtract_control(updates, state.variates, axis_name)
         variates = exchange_if_due(settings, variates, state.count)
         count = optax.safe_increment(state.count)
         return updates, state._replace(count=count, variates=variates)
@@ -138,11 +141,12 @@ def init_variates(params: optax.Params) -> Variates:
     return Variates(
         control=optax.tree.zeros_like(params, jnp.float32),
         gradient_sum=optax.tree.zeros_like(params, jnp.float32),
+        usual_norm=jnp.zeros((), jnp.float32),
     )
 
 
 def subtract_control(
-    grads: optax.Updates, variates: Variates
+    grads: optax.Updates, variates: Variates, axis_name: str
 ) -> tuple[optax.Updates, Variates]:
     """Corrects one step's gradients, and adds them to the sum; it sends nothing."""
 
@@ -151,15 +155,25 @@ def subtract_control(
             return gradient
         return (gradient - control).astype(jnp.result_type(gradient))
 
+    grads = jax.tree.map(subtract, grads, variates.control, is_leaf=_is_none)
+
+    trained = list(filter(_is_trained, jax.tree.leaves(grads)))
+    sq_norm = inner_axes.mean_over_shards(gossip.sum_of_squares(trained), axis_name)
+    norm = jnp.sqrt(sq_norm)
+    is_finite = jnp.isfinite(norm)
+    usual_norm = jnp.where(variates.usual_norm > 0, variates.usual_norm, norm)
+    clipped_norm = jnp.minimum(norm, MAX_RATIO * usual_norm)
+    scale = clipped_norm / jnp.where(norm > 0, norm, 1)
+
     def accumulate(gradient: Any, total: Any) -> Any:
         if not _is_trained(gradient):
             return total
-        finite = jnp.where(jnp.isfinite(gradient), gradient, 0)
-        return total + finite.astype(total.dtype)
+        return total + jnp.where(is_finite, scale * jnp.float32(gradient), 0)
 
-    grads = jax.tree.map(subtract, grads, variates.control, is_leaf=_is_none)
     sums = jax.tree.map(accumulate, grads, variates.gradient_sum, is_leaf=_is_none)
-    return grads, variates._replace(gradient_sum=sums)
+    usual_norm = NORM_DECAY * usual_norm + (1 - NORM_DECAY) * clipped_norm
+    usual_norm = jnp.where(is_finite, usual_norm, variates.usual_norm)
+    return grads, Variates(variates.control, sums, usual_norm)
 
 
 def _is_none(x: object) -> bool:
@@ -187,10 +201,14 @@ def exchange_if_due(
         sums, treedef = jax.tree.flatten(variates.gradient_sum)
         means = [total / settings.inner_steps for total in sums]
         result = compressed_exchange.exchange(settings, means, means, number)
-        controls = jax.tree.leaves(variates.control)
-        controls = map(_move_control, controls, result.sent, result.received)
-        zeros = optax.tree.zeros_like(variates.gradient_sum)
-        return Variates(treedef.unflatten(controls), zeros)
+        pairs = zip(result.sent, result.received, strict=True)
+        moves = treedef.unflatten(
+            [GAIN * (sent - received) for sent, received in pairs]
+        )
+        return variates._replace(
+            control=optax.tree.add(variates.control, moves),
+            gradient_sum=optax.tree.zeros_like(variates.gradient_sum),
+        )
 
     return jax.lax.cond(
         position == settings.inner_steps - 1,
@@ -198,17 +216,3 @@ def exchange_if_due(
         lambda x: inner_axes.cast_varying(x, settings.axis_name),
         variates,
     )
-
-
-def _move_control(
-    control: jax.Array, sent: jax.Array, received: jax.Array
-) -> jax.Array:
-    """Returns one array's control variate after an exchange."""
-    own_norm = optax.tree.norm(sent)
-    partner_norm = optax.tree.norm(received)
-    limit = MAX_RATIO * jnp.minimum(own_norm, partner_norm)
-
-    def clip(message: jax.Array, norm: jax.Array) -> jax.Array:
-        return message * jnp.where(norm > limit, limit / jnp.maximum(norm, 1e-30), 1)
-
-    return control + GAIN * (clip(sent, own_norm) - clip(received, partner_norm))

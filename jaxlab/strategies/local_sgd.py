@@ -140,7 +140,7 @@ def add_drift_correction(
     """
 
     def update(updates: optax.Updates, state: Any, params: Any = None) -> Any:
-        return drift.subtract_control(updates, state)
+        return drift.subtract_control(updates, state, AXIS)
 
     return optax.chain(optax.GradientTransformation(drift.init_variates, update), tx)
 

@@ -42,6 +42,7 @@ def draw_gradients(steps, replicas):
 @pytest.mark.parametrize(("replicas", "every"), [(4, 3), (5, 1), (1, 2)])
 def test_matches_the_reference(replicas, every):
     gradients = draw_gradients(10, replicas)
+    gradients[4, 0] *= 20  # an outlier
     table = neighbor_table(replicas)
     expected = drift_reference.correct(np.float64(gradients), table, every)
     np.testing.assert_allclose(correct(gradients, every)[0], expected, atol=1e-4)
@@ -53,6 +54,12 @@ def test_gradients_come_to_agree_and_keep_their_mean():
     corrected, _ = correct(gradients)
     np.testing.assert_allclose(corrected.mean(1), gradients.mean(1), atol=1e-4)
     assert corrected[-1].std(0).mean() < gradients[-1].std(0).mean() / 20
+
+
+def test_a_replica_that_fits_its_data_still_learns_of_its_partner():
+    gradients = np.float32(normal(1, 2, 300) * [[1e-3], [1]]).repeat(40, axis=0)
+    corrected, _ = correct(gradients)
+    assert np.linalg.norm(corrected[-1, 0]) > np.linalg.norm(gradients[-1, 1]) / 4
 
 
 @pytest.mark.parametrize("value", [np.nan, np.inf, 1e4])

@@ -8,14 +8,17 @@ from tests.optim.support.gossip_reference import quantize
 def correct(gradients, table, every):
     """Returns the corrected gradients, [steps, replicas, elements]."""
     control = np.zeros(gradients.shape[1:])
+    total = np.zeros_like(control)
+    usual = np.linalg.norm(gradients[0], axis=1, keepdims=True)
     corrected = []
     for step, gradient in enumerate(gradients):
         corrected.append(gradient - control)
-        if (step + 1) % every:
-            continue
-        partner = table[step // every % len(table)]
-        sent = np.stack([quantize(x, 1) for x in np.mean(corrected[-every:], axis=0)])
-        norms = np.linalg.norm(sent, axis=1, keepdims=True)
-        sent = sent * np.minimum(1, 2 * norms[partner] / norms)
-        control = control + (sent - sent[partner]) / 4
+        norm = np.linalg.norm(corrected[-1], axis=1, keepdims=True)
+        total += corrected[-1] * np.minimum(1, 4 * usual / norm)
+        usual = 0.9 * usual + 0.1 * np.minimum(norm, 4 * usual)
+        if (step + 1) % every == 0:
+            partner = table[step // every % len(table)]
+            sent = np.stack([quantize(x, 1) for x in total / every])
+            control = control + (sent - sent[partner]) / 4
+            total[:] = 0
     return np.stack(corrected)
