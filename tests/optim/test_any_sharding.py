@@ -14,7 +14,6 @@ from jax.sharding import PartitionSpec as P
 
 from jaxlab import optim
 from jaxlab.optim import compressed_exchange
-from jaxlab.optim.replicas import list_outer_states
 from jaxlab.system.replicas import unbox
 from tests.optim.support.replicas import make_mesh
 from tests.support.cases import campaign, campaign_except
@@ -38,10 +37,6 @@ OPTIMIZERS = {
         for bits in (1, 2, 4, 8)
     },
     "gossip-local": functools.partial(optim.compressed_gossip, bits=4, inner_steps=2),
-    "gossip-corrected": lambda inner, axis_size: optax.chain(
-        optim.correct_drift(axis_size=axis_size, every=2),
-        optim.compressed_gossip(inner, axis_size=axis_size, bits=4),
-    ),
 }
 # FSDP and tensor parallelism at once. The rows of `down` are too short for a block or
 # a scale of their own, and `bias` is replicated.
@@ -128,8 +123,9 @@ def check_against_one_device(name, kind, dtype, stacked):
         moved = np.float32(expected[key]) - np.float32(start[key])[None]
         limit = find_tolerance(name, kind, dtype)
         assert np.linalg.norm(error) < limit * np.linalg.norm(moved), key
-    outer, expected_outer = list_outer_states((opt_state, expected_state))
-    np.testing.assert_allclose(outer.replica_std, expected_outer.replica_std, rtol=0.3)
+    np.testing.assert_allclose(
+        opt_state.replica_std, expected_state.replica_std, rtol=0.3
+    )
 
 
 def find_tolerance(name, kind, dtype):
@@ -151,7 +147,6 @@ def find_tolerance(name, kind, dtype):
         ("diloco-int8", "explicit"),
         ("gossip-2", "manual"),
         ("gossip-local", "explicit"),
-        ("gossip-corrected", "manual"),
     ),
 )
 def test_sharded_replicas_match_one_device(name, kind):

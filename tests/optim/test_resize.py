@@ -1,12 +1,16 @@
 """Replicas of compressed gossip converge again after any `resize`."""
 
+import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
 
+from jaxlab import checkpoint, optim
 from jaxlab.optim import compressed_gossip, replicate, resize
+from jaxlab.system import logs
 from tests.optim.support.gossip_steps import apply_all, noise_then_rest
+from tests.optim.support.replicas import make_mesh
 from tests.support.cases import campaign
 
 
@@ -43,3 +47,31 @@ def test_untracked_state_needs_its_parameters(wrap):
     with pytest.raises(ValueError, match=r"resize\(\(params, state\), axis_size\)"):
         resize(state, 2)
     assert resize((params, state), 2)[0].shape == (2,)
+
+
+@pytest.mark.slow
+def test_two_steps_resume_with_fewer_replicas_and_no_false_warning(tmp_path):
+    def run(replicas):
+        tx = optim.compressed_gossip(optax.sgd(0.1), axis_size=replicas)
+
+        def differentiate(state, x):
+            return state[0] - x.mean()
+
+        def update(state, gradient):
+            updates, opt_state = tx.update(gradient, state[1], state[0])
+            return state[0] + updates, opt_state
+
+        mesh = make_mesh(replica=replicas)
+        weight = jnp.zeros(3)
+        state, start, save = checkpoint.resume(tmp_path, (weight, tx.init(weight)))
+        gradient = optim.replicate_step(differentiate, mesh)(state, jnp.arange(8.0))
+        state = optim.replicate_step(update, mesh)(state, gradient)
+        save(start + 1, jax.block_until_ready(state))
+        save.wait()
+        return state[0].stacked
+
+    run(4)
+    lines = []
+    with logs.forward_to(lines.append):
+        assert len(run(2)) == 2
+    assert not [line for line in lines if "will reject" in line]
