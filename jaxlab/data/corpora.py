@@ -54,7 +54,7 @@ SUFFIXES_SINCE_0_9 = frozenset(
     " .bash .cjs .clj .cs .cuh .cxx .dart .erl .ex .exs .f90 .hh .hs .jsx .kt .mjs .ml"
     " .php .pl .pm .ps1 .scala .scss .svelte .swift .tsx .vue .zig .zsh".split()
 )
-"""Suffixes that a run of an earlier release must go on skipping."""
+"""Suffixes that are skipped when a run begun before 0.9 resumes."""
 TEXT_SUFFIXES = SUFFIXES_SINCE_0_9 | frozenset(
     ".txt .text .md .rst .org .tex .html .htm .xml .py .pyi .c .h .cc .cpp"
     " .hpp .cu .java .js .ts .go .rs .jl .r .rb .lua .sh .sql .css".split()

@@ -65,7 +65,7 @@ class Manifest(NamedTuple):
     """The folder to which the entries' names are relative."""
     entries: Sequence[Entry]
     kind: str
-    """How the corpus is named: "folder", "glob", "file", "built-in" or "hub"."""
+    """The type of source: "folder", "glob", "file", "built-in" or "hub"."""
     origin: str | None = None
     """The version of a built-in corpus, or the commit of a Hub dataset."""
 

@@ -30,7 +30,7 @@ logger = get_logger(__name__)
 
 
 class Smoothing(NamedTuple):
-    """How the parameters follow their target; see `compressed_gossip`'s module."""
+    """Coefficients of the moving average in `compressed_gossip`'s update rule."""
 
     momentum: Any
     direct: Any

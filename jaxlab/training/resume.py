@@ -113,7 +113,7 @@ def pin_release(run: config.Run) -> config.Run:
 
     `data.release` records that release. What differs in 0.7 and earlier also has
     settings of its own, which a user may have chosen, so the run keeps those too. It
-    thus goes on with its files, its batches and its held-out data.
+    thus resumes with its files, its batches and its held-out data.
     """
     stored = read_resumed_json(run)
     if stored is None:

@@ -37,7 +37,7 @@ _REMEDIES = {
         "give each replica one device, or for Equinox's checks set EQX_ON_ERROR=nan."
     ),
 }
-"""What works instead, by a part of JAX's error for a callback that it cannot run."""
+"""Maps a substring of JAX's error for an unsupported callback to its remedy."""
 
 
 def explain_error(error: Exception) -> None:
