@@ -65,6 +65,8 @@ class Start(TypedDict):
     workers: list[WorkerSpec]
     coordinator: Coordinator | None
     """None unless this agent is to run it."""
+    standby: NotRequired[bool]
+    """Whether to keep a waiting process for each rank."""
 
 
 class End(TypedDict):

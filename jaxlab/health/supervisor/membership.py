@@ -53,8 +53,13 @@ class Roster:
         start_agent: Callable[[str], object] = lambda host: None,
         show: Callable[[str], object] = lambda text: None,
         clock: Callable[[], float] = time.monotonic,
+        standby: bool = False,
     ) -> None:
-        """`start_agent` launches a host's agent; `show` receives rank 0's output."""
+        """`start_agent` launches a host's agent; `show` receives rank 0's output.
+
+        With `standby`, the agents keep a waiting process for each rank.
+        """
+        self._standby = standby
         self._channel = channel
         self._event_log = event_log
         self._clock = clock
@@ -321,6 +326,7 @@ class Roster:
                 "env": env,
                 "workers": specs,
                 "coordinator": coordinator if n > 1 and agent is first else None,
+                "standby": self._standby,
             }
             self._channel.send("start", body, agent.sender)
 
