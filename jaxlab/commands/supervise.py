@@ -103,6 +103,10 @@ class Options:
     """seconds without a step, or without output if there is no monitor, after which
     the job is restarted. It must cover start-up and pauses; inf: learn their lengths
     """
+    standby: bool = False
+    """restart sooner: keep a second process for each rank, which has done the imports
+    and waits in jaxlab.health.wait_in_standby(), as `jaxlab train` does
+    """
 
 
 @dataclasses.dataclass(frozen=True)
@@ -282,7 +286,12 @@ def _supervise(options: _All, command: list[str]) -> int:
         start_agent = stack.enter_context(launcher)
         clock = AwakeClock()
         roster = Roster(
-            master, event_log, start_agent=start_agent, show=show, clock=clock
+            master,
+            event_log,
+            start_agent=start_agent,
+            show=show,
+            clock=clock,
+            standby=options.standby and not options.watch,  # which never restarts
         )
         supervisor = Supervisor(
             command,

@@ -17,6 +17,7 @@ from typing import Any
 
 from jaxlab._moved import earlier_defaults
 from jaxlab.errors import ConfigError, UserError
+from jaxlab.health.standby import wait_in_standby
 from jaxlab.redaction import redact_tree, redact_urls
 from jaxlab.system import logs
 from jaxlab.system.flags import program_name, take_option
@@ -31,6 +32,19 @@ RANK_VARIABLES = (
     *("TPU_WORKER_ID", "JOB_COMPLETION_INDEX"),
 )
 """Environment variables in which launchers pass the process index."""
+LATER_IMPORTS = (
+    *("grain", "grain.experimental", "orbax.checkpoint", "tensorstore"),
+    *("jaxlib.mlir.dialects.mhlo", "tensorboard.compat.proto.event_pb2"),
+    *("tensorboard.plugins.hparams.summary_v2", "tensorboard.plugins.text.summary_v2"),
+    *("tensorboard.summary.writer.record_writer", "jaxlab.models.hf", "jaxlab.optim"),
+    *("jaxlab.health.measurement.recorder", "jaxlab.health.monitor_runtime.charts"),
+    *("jaxlab.health.monitor_runtime.log_folder",),
+    *(
+        "jaxlab.health.monitor_runtime.reporter",
+        "jaxlab.health.monitor_runtime.timeline",
+    ),
+)
+"""Modules that the trainer imports on first use, and a standby before it waits."""
 
 
 def with_default_config(arguments: list[str]) -> list[str]:
@@ -76,6 +90,9 @@ def main(arguments: list[str]) -> None:
             from jaxlab.train import train
             from jaxlab.training.loop.progress import throttle_progress
 
+            # This follows the config's code, which may set variables that JAX reads.
+            if wait_in_standby(preload=LATER_IMPORTS):
+                run = _parse(arguments, dry)  # its files may have changed meanwhile
             with throttle_progress(PROGRESS_INTERVAL_S):
                 train(run, callback=collect_as_usual)
     else:

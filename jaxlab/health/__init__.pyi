@@ -19,6 +19,7 @@ from .measurement.profiler import sample_profile
 from .measurement.recorder import Recorder, instrument, watch
 from .planning.pairing import measure_pairing, plan_pairs
 from .planning.topology import plan_mesh, plan_order, ring_cost
+from .standby import wait_in_standby
 from .types import (
     Baseline,
     DetectConfig,
@@ -71,5 +72,6 @@ __all__ = [
     "update_baseline",
     "update_findings",
     "update_slow",
+    "wait_in_standby",
     "watch",
 ]

@@ -16,6 +16,7 @@ import psutil
 import pytest
 
 from jaxlab.health.supervisor.reporting.event_log import format_status
+from jaxlab.system.process import DEAD_STATES, read_state
 from jaxlab.training import trained
 from tests.health.support import trainer
 from tests.health.support.jobs import (
@@ -204,15 +205,34 @@ def test_trainer_straggler_is_identified(tmp_path):
 
 
 @pytest.mark.slow
-def test_trainer_resumes_from_an_automatic_snapshot(job, tmp_path):
-    options = "--recovery.gain 1 --recovery.mtbf 1".split()
+def test_trainers_standby_resumes_from_an_automatic_snapshot(job, tmp_path):
+    options = "--recovery.gain 1 --recovery.mtbf 1 --standby".split()
     command = trainer.make_command(tmp_path, "--steps 1000000 --checkpoint.every 10000")
     supervised = job(*options, processes=2, command=command)
     folder = tmp_path / "run/checkpoints/snapshots"
     supervised.wait(lambda: len([*folder.glob("*.snapshot")]) >= 2, "snapshot")
-    os.kill(supervised.pids(0)[1], signal.SIGKILL)
+    ranks = supervised.pids(0)
+    agent = psutil.Process(ranks[0]).parent()
+    assert agent is not None
+
+    def list_standbys(ranks):
+        """Omits the agent's other child, its watchdog."""
+        others = [child for child in agent.children() if child.pid not in ranks]
+        return [child for child in others if "train" in child.cmdline()]
+
+    supervised.wait(lambda: len(list_standbys(ranks)) == 2, "standbys")
+    standbys = {child.pid for child in list_standbys(ranks)}
+    os.kill(ranks[1], signal.SIGKILL)
     log = supervised.health / "logs/g1-r0.log"
     supervised.wait(lambda: "is newer than checkpoints" in log.read_text(), "restore")
+    assert {*supervised.pids(1)} == standbys
+
+    supervised.wait(lambda: len(list_standbys(standbys)) == 2, "new standbys")
+    waiting = list_standbys(standbys)
+    agent.kill()
+    supervised.process.kill()  # it would wait for the agent to return
+    for child in waiting:
+        supervised.wait(lambda x=child: read_state(x.pid)[0] in DEAD_STATES, "exit")
 
 
 def small_trainer(folder):

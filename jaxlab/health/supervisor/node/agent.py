@@ -14,13 +14,13 @@ of a job that has succeeded live on. JAX's coordinator runs in an agent instead 
 
 import atexit
 import contextlib
+import functools
 import json
 import math
 import os
 import queue
 import resource
 import secrets
-import shutil
 import signal
 import socket
 import subprocess
@@ -54,8 +54,9 @@ from jaxlab.health.supervisor.diagnostics.collect import (
 from jaxlab.health.supervisor.diagnostics.process_stats import ThreadTimes
 from jaxlab.health.supervisor.diagnostics.transfers import read_downloads, read_uploads
 from jaxlab.health.supervisor.diagnostics.worker_log import WorkerLog
-from jaxlab.health.supervisor.node import saves, signals
+from jaxlab.health.supervisor.node import saves, signals, standby
 from jaxlab.health.supervisor.node.in_worker import sitecustomize as hook
+from jaxlab.health.supervisor.node.rank_process import make_invocation, start_process
 from jaxlab.health.supervisor.node.slot_check import SlotChecker
 from jaxlab.health.types import Phase, RankSample
 from jaxlab.system.channel import (
@@ -119,6 +120,8 @@ class Worker:
     save_tracker: saves.SaveTracker = field(default_factory=saves.SaveTracker)
     signaled: set[int] = field(default_factory=set)
     """The processes that have been asked to stop."""
+    start_cold: Callable[[str], "Worker"] | None = None
+    """Starts its replacement, given the reason; only a former standby has this."""
 
     def read_marker(self, suffix: str) -> list[float]:
         """Returns the numbers in a marker file; [] if there is none."""
@@ -376,6 +379,7 @@ class _WorkerPool:
         self.coordinator = contextlib.ExitStack()
         self.clock = AwakeClock()
         """Measures the ages of the times in status files."""
+        self._standbys = standby.Standbys(status_dir, self.clock)
         self._open_logs: list[WorkerLog] = []
         self._stop_signal: int | None = None
         self._uploads: dict[int, int] = {}
@@ -395,6 +399,7 @@ class _WorkerPool:
         return self
 
     def __exit__(self, *_: object) -> None:
+        self._standbys.keep_only(set())
         self.kill()
         self._flush_logs()
 
@@ -412,17 +417,60 @@ class _WorkerPool:
             n = int(coordinator["processes"])
             self.coordinator.enter_context(coordination_service(address, n))
         self._open_logs = [log for log in self._open_logs if not log.flush(0.0)]
-        for spec in body["workers"]:
-            worker = start_worker(body, spec, self.status_dir, self.logs)
-            self.workers[worker.rank] = worker
-            self._open_logs.append(worker.log)
+        specs = body["workers"]
+        with_standby = specs if body.get("standby") else []
+        self._standbys.keep_only({int(spec["rank"]) for spec in with_standby})
+        for spec in specs:
+            self._add(self._start_rank(body, spec))
+
+    def _add(self, worker: Worker) -> None:
+        self.workers[worker.rank] = worker
+        self._open_logs.append(worker.log)
+
+    def _start_rank(self, body: messages.Start, spec: messages.WorkerSpec) -> Worker:
+        """Releases the rank's standby, or starts a new process."""
+        offer = None
+        if body.get("standby"):
+            offer = self._standbys.take(int(spec["rank"]), make_invocation(body, spec))
+        if not isinstance(offer, standby.Standby):
+            return self._start_cold(body, spec, offer if body["generation"] else None)
+        preface = b"standby: this rank continues in its standby\n" + offer.output
+        process = offer.process
+        worker = _follow_process(process, offer.board, body, spec, self.logs, preface)
+        worker.start_cold = functools.partial(self._start_cold, body, spec)
+        return worker
+
+    def _start_cold(
+        self, body: messages.Start, spec: messages.WorkerSpec, reason: str | None
+    ) -> Worker:
+        text = f"standby: this rank starts cold, as {reason}\n" if reason else ""
+        return start_worker(body, spec, self.status_dir, self.logs, text.encode())
+
+    def _replace_failed_standbys(self) -> None:
+        """Starts a rank cold if its standby has exited before it passed the call."""
+        for worker in [*self.workers.values()]:
+            start_cold = worker.start_cold
+            if start_cold is None:
+                continue
+            has_exited = worker.process.poll() is not None
+            if standby.has_passed_call(worker.board) or self._stop_signal is not None:
+                worker.start_cold = None
+            elif has_exited:
+                worker.start_cold = None
+                worker.kill()
+                kill_marked(f"{STATUS_FILE_ENV}={worker.board}")
+                reason = standby.read_reason(worker.board) or standby.EXITED
+                with contextlib.suppress(OSError):  # then the rank has failed
+                    self._add(start_cold(reason))
 
     def poll(self) -> list[Worker]:
         """Refreshes the workers' entries; returns those to report immediately."""
         now = self.clock()
         if self.workers and now - self._sampled_at >= saves.SAMPLE_PERIOD_S:
             self._sample_writes(now)
+        self._replace_failed_standbys()
         changed = [w for w in self.workers.values() if _poll_worker(w, self.clock)]
+        self._standbys.poll(self.workers, is_stopping=self._stop_signal is not None)
         if self._stop_signal is not None:
             for worker in self.workers.values():
                 worker.terminate(self._stop_signal)
@@ -456,6 +504,7 @@ class _WorkerPool:
     def dismiss(self, done: bool, cancel_watchdog: Callable[[], None]) -> bool:
         """Spares the background processes of a job that is `done`; returns `done`."""
         if done:
+            self._standbys.keep_only(set())
             cancel_watchdog()
             self._flush_logs()
             while self.workers:
@@ -472,7 +521,9 @@ class _WorkerPool:
         for worker in self.workers.values():
             worker.kill()
         if self.workers:
-            kill_marked(_env_marker(self.status_dir))
+            kill_marked(
+                _env_marker(self.status_dir), exclude=self._standbys.list_pids()
+            )
         self.workers.clear()
         # The shutdown waits for dead ranks, so it must not block the agent.
         closing = self.coordinator.pop_all()
@@ -558,38 +609,41 @@ def free_port(address: str) -> int:
 
 
 def start_worker(
-    body: messages.Start, spec: messages.WorkerSpec, status_dir: Path, logs: Path
+    body: messages.Start,
+    spec: messages.WorkerSpec,
+    status_dir: Path,
+    logs: Path,
+    preface: bytes = b"",
 ) -> Worker:
-    """Starts a worker, with its status file in `status_dir` and its log in `logs`."""
+    """Starts a worker, with its status file in `status_dir` and its log in `logs`.
+
+    The log begins with `preface`.
+    """
+    board = status_dir / f"g{int(body['generation'])}-r{int(spec['rank'])}.board"
+    settings = {} if body.get("standby") else None
+    process = start_process(make_invocation(body, spec), board, settings)
+    return _follow_process(process, board, body, spec, logs, preface)
+
+
+def _follow_process(
+    process: subprocess.Popen,
+    board: Path,
+    body: messages.Start,
+    spec: messages.WorkerSpec,
+    logs: Path,
+    preface: bytes,
+) -> Worker:
+    """Makes a process a worker, whose log has its output after `preface`."""
     rank = int(spec["rank"])
     generation = int(body["generation"])
-    path = status_dir / f"g{generation}-r{rank}.board"
-    command = [str(arg) for arg in body["command"]]
-    if shutil.which("setpriv"):
-        command = ["setpriv", "--pdeathsig", "KILL", "--", *command]
-    env = {"PYTHONUNBUFFERED": "1", **os.environ, **body["env"], **spec["env"]}
-    paths = str(Path(hook.__file__).parent), env.get("PYTHONPATH")
-    env["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
-    env[STATUS_FILE_ENV] = str(path)
-    env[hook.AGENT_PID_ENV] = str(os.getpid())
-    for name in (hook.FIRST_PID_ENV, hook.JOINED_PID_ENV):
-        env.pop(name, None)  # set if a supervised program has started this agent
-    process = subprocess.Popen(
-        command,
-        env=env,
-        cwd=body["folder"],
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        start_new_session=True,
-    )
     assert process.stdout is not None
     log = WorkerLog(logs / f"g{generation}-r{rank}.log", is_displayed=rank == 0)
+    log.write(preface)
     log_thread = threading.Thread(
         target=_copy_output, args=(process.stdout, log), daemon=True
     )
     log_thread.start()
-    worker = Worker(rank, generation, process, path, log, log_thread=log_thread)
+    worker = Worker(rank, generation, process, board, log, log_thread=log_thread)
     worker.pidfd = open_pidfd(process.pid)
     return worker
 
@@ -608,7 +662,8 @@ def _env_marker(status_dir: str | Path) -> str:
 
 def _poll_worker(worker: Worker, clock: AwakeClock) -> bool:
     """Refreshes the worker's report entry; returns whether to report immediately."""
-    code = worker.exit_code()
+    # A standby that exits before the call is replaced, and so is no failed rank.
+    code = None if worker.start_cold else worker.exit_code()
     if worker.process.returncode is not None and worker.log_thread is not None:
         worker.log_thread.join(0.5)  # its children may still be writing
         worker.log_thread = None

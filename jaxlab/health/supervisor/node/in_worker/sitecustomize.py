@@ -1,7 +1,7 @@
 """Start-up hook for the Python program of a supervised rank.
 
 The agent prepends this folder to `PYTHONPATH`. The hook uses only the standard library,
-and has four effects:
+and has these effects:
 
 - `jax.distributed.initialize()` joins the job, whatever its arguments. JAX itself reads
   the coordinator's address from the environment, but not the process count or id.
@@ -11,6 +11,7 @@ and has four effects:
 - The agent learns when a program fails or finishes. Its process lives on, for minutes
   or for ever, while it waits for its threads and for its peers in JAX's shutdown.
 - The agent's `py-spy` may read the process's stacks.
+- Under `--standby`, `health.wait_in_standby` takes effect.
 
 The program is the rank's first Python process, or the descendant that joins the job if
 that one is only a launcher. Other processes, such as a loader's, never notify the
@@ -54,6 +55,8 @@ JOINED_PID_ENV = "JAXLAB_HEALTH_JOINED"
 processes, such as servers stopped by SIGTERM, create no markers.
 """
 AGENT_PID_ENV = "JAXLAB_HEALTH_AGENT"
+STANDBY_ENV = "JAXLAB_HEALTH_STANDBY"
+"""Variable that is set under `--standby`; see `jaxlab_standby.py`."""
 SLOT_GPUS_ENV = "JAXLAB_HEALTH_GPUS"
 """Variable with the slot's GPUs, if the host's GPUs are divided among slots."""
 INITIAL_DEVICE_IDS = os.environ.get("JAX_CUDA_VISIBLE_DEVICES")
@@ -509,6 +512,9 @@ def install() -> None:
         install_notices()
     if is_program() or JOINED_PID_ENV not in os.environ:
         sys.meta_path.insert(0, PatchingFinder())
+    is_agents_child = os.environ.get(AGENT_PID_ENV) == str(os.getppid())
+    if STANDBY_ENV in os.environ and is_program() and is_agents_child:
+        __import__("jaxlab_standby").install()
 
 
 def run_shadowed() -> None:
