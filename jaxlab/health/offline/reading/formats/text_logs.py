@@ -34,6 +34,7 @@ from jaxlab.health.offline.reading.formats.lines import (
     compute,
     match_cells,
 )
+from jaxlab.health.offline.reading.formats.rank_bars import keep_one_bar
 from jaxlab.health.offline.reading.formats.shapes import ShapedLines, find_shapes
 from jaxlab.health.offline.reading.formats.text_fields import (
     BAR,
@@ -163,6 +164,8 @@ def read_text_log(file: TextFile, layout: Layout, ledger: Ledger) -> Rows:
         rows = _attach_epochs(rows, loose_fields["epoch"].finish(file))
     elif counter == BAR and "epoch" not in layout:
         rows = _keep_longest_bar(rows, ledger)
+    if counter == BAR:
+        rows = keep_one_bar(rows, ledger)
     if "loss" in loose:
         rows = _attach_losses(rows, loose_fields["loss"].finish(file))
     labels = [field.label for field in layout.values()]
