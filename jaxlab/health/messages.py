@@ -67,6 +67,8 @@ class Start(TypedDict):
     """None unless this agent is to run it."""
     standby: NotRequired[bool]
     """Whether to keep a waiting process for each rank."""
+    hosts: NotRequired[list[str]]
+    """The name of each rank's host, for SLURM's variables."""
 
 
 class End(TypedDict):

@@ -221,6 +221,7 @@ def test_recipes_use_valid_supervisor_flags():
     )
     script = recipe("reference/schedulers.md", "job.sh").replace("\\\n", " ")
     batch_line = "exec " + script[script.index("jaxlab ") : script.index(" &\n")]
+    batch_line = batch_line.replace("<(scontrol show hostnames)", "hosts.txt")
     for line in (supervisor["command"][-1], batch_line):
         argv = shlex.split(re.sub(r"\$\(.*?\)", "10.0.0.1", line))
         assert argv[:3] == ["exec", "jaxlab", "supervise"]

@@ -13,6 +13,7 @@ from jaxlab.health import messages
 from jaxlab.health.protocol import STATUS_FILE_ENV
 from jaxlab.health.supervisor.node.in_worker import jaxlab_standby
 from jaxlab.health.supervisor.node.in_worker import sitecustomize as hook
+from jaxlab.health.supervisor.node.slurm import renumber_task
 
 
 class Invocation(NamedTuple):
@@ -25,7 +26,8 @@ class Invocation(NamedTuple):
 
 def make_invocation(body: messages.Start, spec: messages.WorkerSpec) -> Invocation:
     """Returns the invocation of one of a generation's workers."""
-    env = {"PYTHONUNBUFFERED": "1", **os.environ, **body["env"], **spec["env"]}
+    inherited = renumber_task(os.environ, body, int(spec["rank"]))
+    env = {"PYTHONUNBUFFERED": "1", **inherited, **body["env"], **spec["env"]}
     paths = str(Path(hook.__file__).parent), env.get("PYTHONPATH")
     env["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
     env[hook.AGENT_PID_ENV] = str(os.getpid())
