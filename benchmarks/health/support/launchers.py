@@ -54,6 +54,8 @@ class Launcher(abc.ABC):
     def __post_init__(self) -> None:
         self.processes: list[subprocess.Popen] = []
         self.started_at = 0.0
+        self.train_flags: list[str] = []
+        """Further flags of `jaxlab train`, for the next start."""
         self._steps: list[Step] = []
         self._read_bytes = 0
 
@@ -144,6 +146,7 @@ class Supervised(Launcher):
     """`jaxlab supervise` with its default options, the timeout and the fault rate."""
 
     mtbf: float
+    standby: bool = False
 
     def start(self) -> None:
         """Starts the supervisor on the head node."""
@@ -153,7 +156,10 @@ class Supervised(Launcher):
         flags = ["--hosts", "hosts.txt", "--address", HEAD]
         flags += ["--launch", "ip netns exec {host}"]
         flags += ["--recovery.mtbf", str(self.mtbf), "--timeout", str(self.watchdog)]
-        self._spawn(self.hosts.head, ["supervise", *flags, "--", "jaxlab", *TRAIN])
+        if self.standby:
+            flags.append("--standby")
+        command = "jaxlab", *TRAIN, *self.train_flags
+        self._spawn(self.hosts.head, ["supervise", *flags, "--", *command])
 
     def poll(self) -> None:
         """Does nothing: a job whose supervisor has exited just takes no more steps."""
@@ -189,7 +195,7 @@ class RestartLoop(Launcher):
         for rank, name in enumerate(self.hosts.names[:RANKS]):
             self._spawn(
                 name,
-                [*TRAIN, *flags],
+                [*TRAIN, *flags, *self.train_flags],
                 JAX_COORDINATOR_ADDRESS=f"{address(0)}:{FIRST_PORT + len(self.events)}",
                 JAX_NUM_PROCESSES=str(RANKS),
                 JAX_PROCESS_ID=str(rank),
