@@ -72,7 +72,7 @@ def _has_several_bars(rows: Rows) -> bool:
         conflicts &= ~(rows.step >= rows.total)[1:]
     if rows.epoch is not None:
         conflicts &= ~(np.abs(np.diff(rows.epoch)) >= 1)
-    return np.count_nonzero(conflicts & (rows.either[1:] > 0)) >= MIN_CONFLICTS
+    return int(np.count_nonzero(conflicts & (rows.either[1:] > 0))) >= MIN_CONFLICTS
 
 
 def _number_runs(step_r: np.ndarray, seconds_r: np.ndarray) -> np.ndarray:
