@@ -179,6 +179,16 @@ def test_dead_or_stopped_standby_starts_cold(host, number):
     host.check_cold_start("the standby has")
 
 
+def test_failed_standbys_error_is_in_the_log(host):
+    host.write(f"assert not os.path.exists('trained'), 'port in use'\n{CALL}")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(standby, "UNMONITORED_START_S", float("inf"))
+        host.start()
+    host.wait_for_standby()
+    host.write()
+    host.check_cold_start("AssertionError: port in use")
+
+
 def test_edit_that_removes_the_call_is_not_run_twice(host, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(standby, "UNMONITORED_START_S", float("inf"))

@@ -399,7 +399,7 @@ class _WorkerPool:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._standbys.keep_only(set())
+        self._standbys.close()
         self.kill()
         self._flush_logs()
 
@@ -419,7 +419,7 @@ class _WorkerPool:
         self._open_logs = [log for log in self._open_logs if not log.flush(0.0)]
         specs = body["workers"]
         with_standby = specs if body.get("standby") else []
-        self._standbys.keep_only({int(spec["rank"]) for spec in with_standby})
+        self._standbys.begin_generation({int(spec["rank"]) for spec in with_standby})
         for spec in specs:
             self._add(self._start_rank(body, spec))
 
@@ -470,7 +470,8 @@ class _WorkerPool:
             self._sample_writes(now)
         self._replace_failed_standbys()
         changed = [w for w in self.workers.values() if _poll_worker(w, self.clock)]
-        self._standbys.poll(self.workers, is_stopping=self._stop_signal is not None)
+        if not any(w.start_cold for w in self.workers.values()):
+            self._standbys.poll(self.workers, is_stopping=self._stop_signal is not None)
         if self._stop_signal is not None:
             for worker in self.workers.values():
                 worker.terminate(self._stop_signal)
@@ -504,7 +505,7 @@ class _WorkerPool:
     def dismiss(self, done: bool, cancel_watchdog: Callable[[], None]) -> bool:
         """Spares the background processes of a job that is `done`; returns `done`."""
         if done:
-            self._standbys.keep_only(set())
+            self._standbys.close()
             cancel_watchdog()
             self._flush_logs()
             while self.workers:

@@ -11,7 +11,6 @@
 """
 
 import contextlib
-import itertools
 import json
 import os
 import signal
@@ -90,8 +89,6 @@ class Standby:
     def __init__(self, invocation: Invocation, board: Path, proof: str) -> None:
         self.invocation = invocation
         self.board = board
-        self.env_marker = f"{STATUS_FILE_ENV}={board}"
-        """The environment entry that its descendants inherit."""
         self.output = b""
         self._reason: str | None = None
         env = {k: v for k, v in invocation.env.items() if k not in LATE_VARIABLES}
@@ -122,11 +119,16 @@ class Standby:
     def find_failure(self) -> str | None:
         """Returns the reason why it cannot become a rank any more, if any."""
         if self.process.poll() is not None:
-            return self._reason or read_reason(self.board) or EXITED
+            return self._reason or read_reason(self.board) or self._describe_exit()
         is_stopped = read_state(self.process.pid)[0] == "T"
         if is_stopped or Path(f"{self.board}{hook.STOP_SUFFIX}").exists():
             return "the standby has received a signal"
         return None
+
+    def _describe_exit(self) -> str:
+        self.read_output()
+        lines = self.output.decode(errors="replace").strip().splitlines()
+        return f"{EXITED} after the output {lines[-1][:200]!r}" if lines else EXITED
 
     def release(self, invocation: Invocation) -> None:
         """Lets it continue as a rank; the caller takes over its process and output."""
@@ -145,7 +147,7 @@ class Standby:
             os.killpg(self.process.pid, signal.SIGKILL)
         with contextlib.suppress(subprocess.TimeoutExpired):  # on a stalled file server
             self.process.wait(1.0)
-        kill_marked(self.env_marker)
+        kill_marked(f"{STATUS_FILE_ENV}={self.board}")
         self._sender.close()
         self._stdout.close()
 
@@ -171,7 +173,7 @@ class Standbys:
         self._status_dir = status_dir
         self._clock = clock
         self._records: dict[int, _Record] = {}
-        self._numbers = itertools.count()
+        self._num_generations = 0
         self._longest_start = 0.0
         self._has_warned = False
 
@@ -193,11 +195,16 @@ class Standbys:
         standby.kill()
         return reason or "the standby could not be released"
 
-    def keep_only(self, ranks: set[int]) -> None:
-        """Kills the standbys of all other ranks."""
+    def begin_generation(self, ranks: set[int]) -> None:
+        """Kills the standbys of all but these ranks, which the caller then takes."""
+        self._num_generations += 1
         for rank in self._records.keys() - ranks:
             if standby := self._records.pop(rank).standby:
                 standby.kill()
+
+    def close(self) -> None:
+        """Kills all standbys."""
+        self.begin_generation(set())
 
     def poll(self, ranks: Mapping[int, Rank], is_stopping: bool) -> None:
         """Starts the standbys that are due, and watches the others."""
@@ -214,7 +221,7 @@ class Standbys:
             return
         for rank, record in records.items():
             if record.standby is None and record.obstacle is None:
-                self._start(ranks[rank], record, now)
+                self._start(rank, ranks[rank].board, record, now)
 
     def _check_call(self, rank: Rank, record: _Record, now: float, warns: bool) -> None:
         # The entry is older than the markers, so a call is never missed.
@@ -235,20 +242,25 @@ class Standbys:
             text = f"warning: --standby has no effect, as {record.obstacle}.\n"
             rank.log.write(text.encode())
 
-    def _start(self, rank: Rank, record: _Record, now: float) -> None:
-        board = self._status_dir / f"s{next(self._numbers)}.board"
+    def _start(self, rank: int, rank_board: Path, record: _Record, now: float) -> None:
+        board = Path(f"{self._board_prefix()}{rank}.board")
         seconds = max(MIN_DEADLINE_S, DEADLINE_FACTOR * self._longest_start)
         record.deadline = now + seconds
         try:
-            proof = f"{rank.board}{PROOF_SUFFIX}"
+            proof = f"{rank_board}{PROOF_SUFFIX}"
             record.standby = Standby(record.invocation, board, proof)
         except OSError as error:
             record.obstacle = f"the standby could not be started: {error}"
 
     def list_pids(self) -> tuple[int, ...]:
         """Returns the processes of the standbys, with their descendants."""
-        standbys = [x.standby for x in self._records.values() if x.standby]
-        return tuple(pid for x in standbys for pid in find_marked(x.env_marker))
+        if not any(record.standby for record in self._records.values()):
+            return ()
+        return tuple(find_marked(f"{STATUS_FILE_ENV}={self._board_prefix()}"))
+
+    def _board_prefix(self) -> str:
+        """Returns the start of their status files, unlike those of former standbys."""
+        return f"{self._status_dir}/s{self._num_generations}-r"
 
 
 def _is_training(rank: Rank, record: _Record, now: float) -> bool:
@@ -262,6 +274,7 @@ def _is_training(rank: Rank, record: _Record, now: float) -> bool:
 
 def _watch(standby: Standby, is_overdue: bool) -> None:
     if standby.process.poll() is not None:
+        standby.read_output()
         standby.kill()  # its descendants
     elif is_overdue and not standby.is_waiting():
         standby.kill("the standby did not reach wait_in_standby() in time")
