@@ -98,6 +98,8 @@ LATER_DEFAULTS = {
     "GPT": {"unweighted_top1": False},
     "Init": {"revision": None, "adapter": None},
     "Optax": {"muon_per_layer": True},
+    "Gossip": {"correct_drift": False},
+    "NoLoCo": {"correct_drift": False},
     "Evaluate": {"holdout_fraction": 0.0, "version": 1},
     "Health": {"monitor": True},
     "Island": {"may_differ": (), "exchange": "streaming", "max_mbit": 0.0},

@@ -163,6 +163,9 @@ class NoLoCo:
     """with mesh.stage, where a pipeline stage sends its activations: to its own replica
     (fixed), to the next exchange's partner (round), or to a new partner every step
     (step)"""
+    correct_drift: bool = field(default=False, kw_only=True)
+    """correct each replica's gradient for its lasting difference from the others', if
+    they have different data; sends a tenth of a bit more per parameter and step"""
 
     def learning_rate(self, steps: int) -> optax.Schedule:
         """Returns the inner optimizer's schedule, if it has one."""
@@ -191,7 +194,7 @@ class NoLoCo:
         outer = self.outer(saved or mesh.shape[AXIS], seed)
         if table is not None:
             outer["pairing"] = table
-        return make_local_sgd(tx, mesh, outer, self.routing)
+        return make_local_sgd(tx, mesh, outer, self.routing, self.correct_drift)
 
     def outer(self, replicas: int, seed: int) -> dict[str, Any]:
         """Returns the arguments of `optim.noloco` and `optim.outer_step`."""
@@ -240,6 +243,9 @@ class Gossip:
     None: on accelerators, which need that to overlap"""
     inner_steps: int = 1
     """local steps for each exchange (H), which divide the traffic"""
+    correct_drift: bool = field(default=False, kw_only=True)
+    """correct each replica's gradient for its lasting difference from the others', if
+    they have different data; sends a tenth of a bit more per parameter and step"""
 
     def learning_rate(self, steps: int) -> optax.Schedule:
         """Returns the inner optimizer's schedule, if it has one."""
@@ -274,7 +280,7 @@ class Gossip:
         is_unset = self.momentum is None and self.direct is None
         # The defaults suit an optimizer without momentum, and measuring takes seconds.
         should_measure = is_unset and find_momentum(self.inner) != 0
-        return make_gossip(tx, mesh, options, should_measure)
+        return make_gossip(tx, mesh, options, should_measure, self.correct_drift)
 
 
 OuterOptimizer = NoLoCo | Gossip

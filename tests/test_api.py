@@ -35,7 +35,7 @@ def test_about_250_names_are_public():
     added |= {"ElementPolicy", "WebAppEnv", "WebProblem"}
     added |= {"resume", "start_monitor", "Replicas", "select_replica"}
     added |= {"ActResult", "act", "apply", "retract", "compare"}
-    added |= {"wait_in_standby"}
+    added |= {"wait_in_standby", "correct_drift"}
     names = [name for module in PUBLIC_MODULES for name in public_names(module)]
     assert added <= {*names}
     assert 200 <= len(names) - len(added) <= 280

@@ -5,6 +5,7 @@ Depends only on jax, numpy, optax and chex.
 
 from jaxlab.optim.adamw import adamw, learning_rate
 from jaxlab.optim.compressed_gossip import compressed_gossip
+from jaxlab.optim.drift import correct_drift
 from jaxlab.optim.loop.merging import merge_replicas, select_replica
 from jaxlab.optim.loop.state import replicate_state
 from jaxlab.optim.loop.step import replicate_step
@@ -26,6 +27,7 @@ __all__ = [  # noqa: RUF022
     "compressed_gossip",
     "replicate_step",
     "merge_replicas",
+    "correct_drift",
     "NoLoCoState",
     "Replicas",
     "adamw",

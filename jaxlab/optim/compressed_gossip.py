@@ -133,6 +133,8 @@ def compressed_gossip(
     local steps the parameters hold back part of what is not yet sent. None of this
     changes the size of the steps.
 
+    If each replica has its own data, chain `correct_drift` before this.
+
     Args:
         inner: any optimizer, such as `optax.adamw(lr)`; gets `update`'s
             keyword arguments.

@@ -1,8 +1,8 @@
 """Utilities for trees stacked along a leading replica axis.
 
-`count` and `key` of a `NoLoCoState`, and `count` of a `GossipState`, are shared by all
-replicas and have no such axis. So are the counters of an `optax.MultiSteps` around
-them.
+`count` and `key` of a `NoLoCoState`, and `count` of a `GossipState` or `DriftState`,
+are shared by all replicas and have no such axis. So are the counters of an
+`optax.MultiSteps` around them.
 """
 
 import sys
@@ -17,6 +17,7 @@ import optax
 from jax.sharding import PartitionSpec
 
 from jaxlab.optim.compressed_gossip import GossipState, TrackedGossipState
+from jaxlab.optim.drift import DriftState, Variates
 from jaxlab.optim.keys import derive_key, is_raw_key, is_typed_key
 from jaxlab.optim.noloco import NoLoCoState
 from jaxlab.optim.pairing import neighbor_table
@@ -46,7 +47,7 @@ def map_replicas(
     def map_node(x: Any) -> Any:
         if _is_accumulating(x):
             return _map_fields(map_accumulation_field, x)
-        if _is_outer_state(x):
+        if _is_outer_state(x) or _is_drift(x):
             return _map_fields(map_outer_field, x)
         return jax.tree.map(own, x)
 
@@ -59,7 +60,7 @@ def map_replicas(
         return map_replicas(own, shared, field)
 
     def is_leaf(x: object) -> bool:
-        return _is_accumulating(x) or _hides_content(x)
+        return _is_accumulating(x) or _hides_content(x) or _is_drift(x)
 
     return jax.tree.map(map_node, tree, is_leaf=is_leaf)
 
@@ -67,6 +68,27 @@ def map_replicas(
 def list_outer_states(tree: Any) -> list[Any]:
     """Returns the states of `noloco` and `compressed_gossip` in a tree."""
     return list(filter(_is_outer_state, jax.tree.leaves(tree, is_leaf=_hides_content)))
+
+
+def has_drift_state(tree: Any) -> bool:
+    """Returns whether a tree has the state of `correct_drift`."""
+    return any(map(_is_drift, jax.tree.leaves(tree, is_leaf=_is_drift)))
+
+
+def check_drift_order(tree: Any) -> None:
+    """Raises ValueError if `correct_drift` follows gossip or NoLoCo, or is inside."""
+
+    def is_state(x: object) -> bool:
+        return _is_drift(x) or _is_outer_state(x)
+
+    states = list(filter(is_state, jax.tree.leaves(tree, is_leaf=is_state)))
+    outer = list(filter(_is_outer_state, states))
+    is_after = bool(outer) and _is_drift(states[-1])
+    if is_after or has_drift_state(outer):
+        raise ValueError(
+            "correct_drift must get the gradients first: write "
+            "optax.chain(correct_drift(...), compressed_gossip(inner, ...))"
+        )
 
 
 def get_exchanged(state: Any) -> optax.Params:
@@ -112,6 +134,12 @@ def _is_gossip(x: object) -> bool:
     return isinstance(x, GossipState | TrackedGossipState)
 
 
+def _is_drift(x: object) -> bool:
+    if isinstance(x, Mapping):
+        return {*x} == {*DriftState._fields}
+    return isinstance(x, DriftState)
+
+
 def _field_name(path: tuple[Any, ...]) -> str:
     return jax.tree_util.keystr(path[:1], simple=True)
 
@@ -148,6 +176,7 @@ def resize(state: Tree, axis_size: int) -> Tree:
     With `compressed_gossip`, new neighbors need a common starting point, which is the
     mean of the replicas kept. Parameters in the same tree as the state are set to it.
     Parameters that are resized in a call of their own converge in the next steps.
+    The control variates of `correct_drift` start again from zero.
 
     Raises:
         ValueError: for a state of `compressed_gossip(track_params=False)` whose
@@ -156,7 +185,26 @@ def resize(state: Tree, axis_size: int) -> Tree:
     if any(map(_is_gossip, jax.tree.leaves(state, is_leaf=_is_gossip))):
         _check_untracked_params(state)
         state = _restart_gossip(state, axis_size)
+    state = clear_variates(state)
     return _map_arrays(partial(_resize_array, axis_size=axis_size), state)
+
+
+def clear_variates(state: Tree) -> Tree:
+    """Sets the arrays of `correct_drift` to zero, for another set of replicas.
+
+    Only all control variates together sum to zero. Those of some replicas would bias
+    the mean gradient for the rest of the run.
+    """
+
+    def is_variates(x: object) -> bool:
+        if isinstance(x, Mapping):
+            return {*x} == {*Variates._fields}
+        return isinstance(x, Variates)
+
+    def clear(node: Any) -> Any:
+        return jax.tree.map(jnp.zeros_like, node) if is_variates(node) else node
+
+    return jax.tree.map(clear, state, is_leaf=is_variates)
 
 
 def _resize_array(x: Any, axis_size: int) -> jax.Array:

@@ -20,7 +20,12 @@ from jaxlab.optim.compressed_gossip import (
 from jaxlab.optim.compressed_step import gossip_step
 from jaxlab.optim.smoothing import Group, Measurement, Smoothing, cache_measurement
 from jaxlab.optim.weight_copies import move_copies
-from jaxlab.strategies.local_sgd import LocalSGD, replica_metrics
+from jaxlab.strategies.local_sgd import (
+    LocalSGD,
+    add_drift_correction,
+    drop_replica_axis,
+    replica_metrics,
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -56,12 +61,13 @@ class CompressedGossip(LocalSGD):
     def step_metrics(
         self, shapes: State, step: int, values: dict[str, np.ndarray]
     ) -> dict[str, float]:
-        params = _drop_replica_axis(shapes.params)
+        params = drop_replica_axis(shapes.params)
         settings = GossipSettings(**self.outer)
         sent = message_bytes(
             params, settings.axis_size, settings.bits, settings.fan_out
         )
-        return replica_metrics(values, step // settings.inner_steps * sent)
+        sent *= step // settings.inner_steps
+        return replica_metrics(values, sent + self.count_drift_bytes(shapes, step))
 
     def describe(self, shapes: State) -> str:
         """Returns a line on the exchanges, with the smoothing of most arrays."""
@@ -69,7 +75,7 @@ class CompressedGossip(LocalSGD):
         when = "in every step"
         if settings.inner_steps > 1:
             when = f"every {settings.inner_steps} steps"
-        chosen = self._find_smoothings(_drop_replica_axis(shapes.params))
+        chosen = self._find_smoothings(drop_replica_axis(shapes.params))
         default = Smoothing(settings.momentum, settings.direct)
         usual = statistics.mode(chosen.values() or [default])
         origin = ", to suit the inner optimizer" if chosen else ""
@@ -90,6 +96,7 @@ def make_gossip(
     mesh: Mesh,
     options: dict[str, Any],
     should_measure: bool = False,
+    corrects_drift: bool = False,
 ) -> CompressedGossip:
     """Wraps `tx` in `compressed_gossip`, or raises ConfigError.
 
@@ -98,21 +105,23 @@ def make_gossip(
         mesh: a mesh with the axis `replica`.
         options: the arguments of `resolve_settings`.
         should_measure: choose `momentum` and `direct` from the inner optimizer.
+        corrects_drift: as in `LocalSGD`.
     """
     try:
         settings = resolve_settings(**options)
     except ValueError as error:
         raise ConfigError(f"optimizer: {error}") from error
     outer = settings._asdict()
-    # Nothing but the optimizer changes the trainer's weights.
+    group = Group(settings.axis_size, settings.inner_steps, options["release"])
+    measure = cache_measurement(tx, group) if should_measure else None
+    if corrects_drift:
+        tx = add_drift_correction(tx)
     init = compressed_gossip(
         tx,
         axis_size=settings.axis_size,
         inner_steps=settings.inner_steps,
-        track_params=False,
+        track_params=False,  # nothing but the optimizer changes the trainer's weights
     ).init
-    group = Group(settings.axis_size, settings.inner_steps, options["release"])
-    measure = cache_measurement(tx, group) if should_measure else None
 
     def update(
         updates: optax.Updates, state: Any, params: optax.Params | None = None
@@ -122,9 +131,10 @@ def make_gossip(
 
     local = optax.GradientTransformation(init, update)
     return CompressedGossip(
-        local, outer=outer, mesh=mesh, routing="fixed", measure=measure
+        local,
+        outer=outer,
+        mesh=mesh,
+        routing="fixed",
+        corrects_drift=corrects_drift,
+        measure=measure,
     )
-
-
-def _drop_replica_axis(params: optax.Params) -> optax.Params:
-    return jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape[1:], x.dtype), params)

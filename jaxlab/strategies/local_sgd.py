@@ -23,6 +23,8 @@ from jaxlab.core.state import State, bypass_frozen, with_frozen
 from jaxlab.core.step import Gradient, apply_gradient
 from jaxlab.data import Batch
 from jaxlab.errors import ConfigError
+from jaxlab.optim import drift
+from jaxlab.optim.compressed_exchange import message_bytes
 from jaxlab.optim.gossip import permute
 from jaxlab.optim.pairing import pairing_table, row_index
 from jaxlab.parallel import collectives
@@ -40,6 +42,8 @@ class LocalSGD(DataParallel):
     outer: dict[str, Any] = field()
     mesh: Mesh
     routing: str
+    corrects_drift: bool = False
+    """Whether the inner optimizer is a result of `add_drift_correction`."""
 
     def replicate(self, state: State) -> State:
         return bypass_frozen(optim.replicate)(state, axis_size=self.outer["axis_size"])
@@ -56,7 +60,12 @@ class LocalSGD(DataParallel):
     def make_step(
         self, gradient: Gradient, shapes: State, manual: bool, **options: Any
     ) -> StepFn:
-        apply = partial(self.apply_gradient, **options)
+        def apply(state: State, *args: Any) -> tuple[State, dict[str, jax.Array]]:
+            new, metrics = self.apply_gradient(state, *args, **options)
+            if self.corrects_drift:
+                new = self._exchange_variates(new, state.opt_state.count)
+            return new, metrics
+
         if manual:
             # `gradient` is one flat shard_map over the mesh. They cannot be nested, so
             # the update gets its own.
@@ -87,6 +96,22 @@ class LocalSGD(DataParallel):
         exchange: Any = partial(optim.outer_step, **self.outer)
         return apply_gradient(state, *args, tx=self.tx, exchange=exchange, **options)
 
+    def _exchange_variates(self, state: State, count: jax.Array) -> State:
+        """Takes the exchange of `correct_drift`, also after a skipped step."""
+        settings = drift.make_settings(self.outer["axis_size"])
+        variates, inner = state.opt_state.inner
+        variates = drift.exchange_if_due(settings, variates, count)
+        opt_state = state.opt_state._replace(inner=(variates, inner))
+        return state._replace(opt_state=opt_state)
+
+    def count_drift_bytes(self, shapes: State, step: int) -> int:
+        """Returns the bytes that a replica has sent to correct drift, up to a step."""
+        if not self.corrects_drift:
+            return 0
+        params = drop_replica_axis(shapes.params)
+        sent = message_bytes(params, self.outer["axis_size"], drift.BITS, fan_out=False)
+        return step // drift.EVERY * sent
+
     def make_merge(self, shardings: chex.ArrayTree) -> Callable[..., chex.ArrayTree]:
         return jax.jit(optim.mean_params, out_shardings=shardings)
 
@@ -96,16 +121,45 @@ class LocalSGD(DataParallel):
     def step_metrics(
         self, shapes: State, step: int, values: dict[str, np.ndarray]
     ) -> dict[str, float]:
-        return exchange_metrics(self.outer, shapes, step, values)
+        metrics = exchange_metrics(self.outer, shapes, step, values)
+        if metrics:
+            metrics["noloco/bytes"] += self.count_drift_bytes(shapes, step)
+        return metrics
 
     def eval_metrics(self, sums: list[Any]) -> dict[str, float]:
         return evaluation_metrics(sums)
 
 
+def add_drift_correction(
+    tx: optax.GradientTransformation,
+) -> optax.GradientTransformation:
+    """Puts the local part of `optim.correct_drift` before an inner optimizer.
+
+    A skipped step undoes that part, but its replica must still meet its partner. So
+    `LocalSGD` takes the exchange separately.
+    """
+
+    def update(updates: optax.Updates, state: Any, params: Any = None) -> Any:
+        return drift.subtract_control(updates, state, AXIS)
+
+    return optax.chain(optax.GradientTransformation(drift.init_variates, update), tx)
+
+
+def drop_replica_axis(params: optax.Params) -> optax.Params:
+    """Returns the shapes of one replica's parameters, given those of all."""
+    return jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape[1:], x.dtype), params)
+
+
 def make_local_sgd(
-    tx: optax.GradientTransformation, mesh: Mesh, outer: dict[str, Any], routing: str
+    tx: optax.GradientTransformation,
+    mesh: Mesh,
+    outer: dict[str, Any],
+    routing: str,
+    corrects_drift: bool = False,
 ) -> LocalSGD:
     """Wraps `tx` in `optim.noloco(**outer)`; ConfigError if replicas would diverge."""
+    if corrects_drift:
+        tx = add_drift_correction(tx)
     # The transformation only counts steps; `outer_step` then does the exchange, and
     # sets the weights to the slow weights bit for bit.
     inner: dict[str, Any] = outer | {"inner_steps": None, "adopt_loaded": False}
@@ -114,7 +168,9 @@ def make_local_sgd(
         tx = optim.noloco(tx, **inner)
     except ValueError as error:
         raise ConfigError(f"optimizer: {error}") from error
-    return LocalSGD(tx, outer=outer, mesh=mesh, routing=routing)
+    return LocalSGD(
+        tx, outer=outer, mesh=mesh, routing=routing, corrects_drift=corrects_drift
+    )
 
 
 def _is_all_reduce(outer: dict[str, Any]) -> bool:

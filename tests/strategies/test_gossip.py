@@ -13,6 +13,7 @@ import pytest
 from jaxlab import checkpoint, config, optim
 from jaxlab.core.state import TrainState
 from jaxlab.errors import ConfigError
+from jaxlab.optim.compressed_exchange import message_bytes
 from jaxlab.training import restore, resume
 from tests.optim.support.replicas import make_mesh
 from tests.training.support.programs import TOKENIZER, make_program, store_run
@@ -66,6 +67,43 @@ def test_trainer_does_what_the_transform_does(inner_steps, line):
     expected, _ = train(own_step, (params, tx.init(params)))
     np.testing.assert_allclose(state.params["w"], expected["w"], atol=5e-3)
     assert line in strategy.describe(state)
+
+
+@pytest.mark.parametrize(
+    "optimizer",
+    [config.Gossip(ADAMW), config.NoLoCo(ADAMW, inner_steps=5)],
+    ids=["gossip", "noloco"],
+)
+def test_drift_is_corrected_as_by_the_transform_also_around_a_skipped_step(optimizer):
+    optimizer = dataclasses.replace(optimizer, correct_drift=True)
+    strategy = build_strategy(optimizer)
+    rng = np.random.default_rng(0)
+    gradients = np.float32(rng.normal(size=(REPLICAS, 300)) + np.zeros((20, 1, 1)))
+    gradients[9, 1] = np.nan  # in the step of an exchange
+
+    params = {"w": jnp.zeros(300)}
+    zero = jnp.int32(0)
+    state = TrainState(zero, params, strategy.tx.init(params), None, zero)
+    state = strategy.replicate(state)
+
+    def read_gradient(params, batch):
+        return {"w": batch[0, 0]}, jnp.float32(0)
+
+    step = jax.jit(strategy.make_step(read_gradient, state, False, on_nonfinite="skip"))
+    tx = optim.correct_drift(axis_size=REPLICAS)
+    expected = optim.replicate(tx.init(params), REPLICAS)
+    axes = optim.replica_axes(expected)
+    correct = jax.jit(jax.vmap(tx.update, (0, axes), (0, axes), axis_name="replica"))
+    for gradient in gradients:
+        state, metrics = jax.block_until_ready(step(state, gradient[None]))
+        _, expected = correct({"w": gradient}, expected)
+    assert metrics["skipped"].tolist() == [0, 1, 0, 0]
+    control = state.opt_state.inner[0].control["w"]
+    assert np.abs(control).mean() > 0.1
+    np.testing.assert_allclose(control, expected.variates.control["w"], atol=1e-6)
+    assert not np.any(strategy.resize(state, 2).opt_state.inner[0].control["w"])
+    sent = strategy.count_drift_bytes(state, 20)
+    assert sent == 2 * message_bytes(params, REPLICAS, bits=1)
 
 
 def test_optimizer_that_would_undo_the_exchanges_is_rejected():

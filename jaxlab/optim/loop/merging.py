@@ -13,6 +13,7 @@ from jaxlab.optim.keys import is_raw_key, is_typed_key
 from jaxlab.optim.loop import diagnosis, trees
 from jaxlab.optim.loop.layout import get_spec, to_device_memory
 from jaxlab.optim.replicas import (
+    clear_variates,
     get_field,
     list_outer_states,
     merge_array,
@@ -77,7 +78,8 @@ def merge_state(tree: Tree) -> Tree:
 def select_replica(state: Tree, index: int | np.integer) -> Tree:
     """Returns the model of one replica; see `merge_replicas` for `state`.
 
-    In a multi-process job, all processes must call this with the same index.
+    In a multi-process job, all processes must call this with the same index. The arrays
+    of `correct_drift` are zero in the result, so all replicas can continue from it.
 
     Raises:
         ValueError: if there is no replica with that index.
@@ -93,7 +95,8 @@ def select_replica(state: Tree, index: int | np.integer) -> Tree:
     for count in {len(leaf.value) for leaf in stacked.values()}:
         if not 0 <= index < count:
             raise ValueError(f"index is {index}; the replicas are 0 to {count - 1}")
-    return trees.merge_modules(_reduce(tree, stacked, _select_arrays, index))
+    selected = _reduce(tree, stacked, _select_arrays, index)
+    return trees.merge_modules(clear_variates(selected))
 
 
 def _find_stacked(tree: Any) -> dict[int, trees.ArrayLeaf]:

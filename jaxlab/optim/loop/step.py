@@ -10,7 +10,15 @@ import jax.numpy as jnp
 from jax.core import Tracer
 from jax.sharding import Mesh
 
-from jaxlab.optim.loop import callbacks, carry, diagnosis, dispatch, mapping, trees
+from jaxlab.optim.loop import (
+    callbacks,
+    carry,
+    diagnosis,
+    dispatch,
+    mapping,
+    own_data,
+    trees,
+)
 from jaxlab.optim.loop.arguments import (
     Argument,
     Form,
@@ -33,7 +41,14 @@ from jaxlab.optim.loop.layout import (
 )
 from jaxlab.optim.loop.merging import merge_state
 from jaxlab.optim.loop.state import Tree, stack_state
-from jaxlab.optim.replicas import clear_unsent, is_array, numbers_to_arrays
+from jaxlab.optim.replicas import (
+    check_drift_order,
+    clear_unsent,
+    has_drift_state,
+    is_array,
+    list_outer_states,
+    numbers_to_arrays,
+)
 from jaxlab.system.logs import get_logger
 from jaxlab.system.replicas import Replicas, unbox
 
@@ -128,6 +143,8 @@ class _Program(NamedTuple):
     """Indices of the state's arrays among all arrays."""
     batch_shapes: dict[int, tuple[int, ...]]
     """Shapes of the batch's arrays, by their index among all arrays."""
+    watched: dict[int, str]
+    """The names of the batch's arrays by index, unless drift is corrected."""
 
 
 class _Structure(NamedTuple):
@@ -170,6 +187,8 @@ class ReplicatedStep:
         self._integers = Integers()
         self._last: _LastCall | None = None
         self._watcher = diagnosis.Watcher()
+        self._label_watcher = own_data.LabelWatcher(layout.size)
+        self._watched: dict[int, str] = {}
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Runs the step on every replica."""
@@ -181,6 +200,8 @@ class ReplicatedStep:
             return step(*args, **kwargs)
         with trees.track_modules(TAG):
             run, inputs = self._prepare(args, kwargs)
+            if self._label_watcher.is_open:
+                self._label_watcher.observe(self._watched, inputs[1:])
             try:
                 arrays, structure, status = run(*inputs)
             except Exception as error:  # JAX raises a bare one for some callbacks
@@ -261,6 +282,7 @@ class ReplicatedStep:
         converted = self._convert_numbers(replicated)
         program, converters, inputs = self._bind(call._replace(values=converted))
         specs = trees.Static(carry.read_specs(inputs))
+        self._watched = program.watched
         if replicated is call and not _is_traced(inputs):
             shortcut = dispatch.record_shortcut(
                 (labels, values), converted, inputs, converters
@@ -373,7 +395,9 @@ class ReplicatedStep:
         mapped = self._map(flat_call, roles, batch, form, state)
         donate = [i for i in donated if roles[i] != Role.KEY]
         run = self._jit(mapped, state, donate, form)
-        return _Program(run, roles, state.keys(), shapes)
+        check_drift_order(values)
+        may_drift = list_outer_states(values) and not has_drift_state(values)
+        return _Program(run, roles, state.keys(), shapes, batch if may_drift else {})
 
     def _map(
         self,

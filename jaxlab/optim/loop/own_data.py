@@ -1,0 +1,84 @@
+"""Warns if the replicas' labels differ, and the optimizer has no `correct_drift`.
+
+Only labels show that cheaply: a batch's vectors of integers, in the first few calls.
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.core import Tracer
+
+from jaxlab.system.logs import get_logger
+
+logger = get_logger(__name__)
+
+CALLS = 8
+"""The calls whose batches are compared. Reading them may wait for the device."""
+MAX_EXAMPLES = 2**16
+"""A longer vector is no batch of labels that is cheap to read."""
+MIN_SIGMAS = 8.0
+"""The distance of chi-square from its mean under chance, in standard deviations."""
+MIN_ASSOCIATION = 0.1
+"""Cramér's V squared, less that of chance; it is 1 if no two replicas share a label."""
+
+
+class LabelWatcher:
+    """Collects each replica's labels in a step's first calls, and compares them."""
+
+    def __init__(self, replicas: int) -> None:
+        self.is_open = replicas > 1
+        self._replicas = replicas
+        self._calls = 0
+        self._labels: dict[str, list[np.ndarray]] = {}
+
+    def observe(self, names: Mapping[int, str], arrays: Sequence[Any]) -> None:
+        """Takes a call's arrays, and by index the names of those that are its batch."""
+        for index, name in names.items():
+            x = arrays[index]
+            if _is_label_vector(x) and len(x) % self._replicas == 0:
+                shards = np.array(x).reshape(self._replicas, -1)
+                self._labels.setdefault(name, []).append(shards)
+        self._calls += 1
+        if self._calls < CALLS:
+            return
+        self.is_open = False
+        labels, self._labels = self._labels, {}
+        for name, shards in labels.items():
+            if differs_by_replica(np.concatenate(shards, axis=1)):
+                logger.warning(
+                    f"the replicas get different values of {name}, as if each had its "
+                    "own data, and may then learn far less than data parallelism: "
+                    "shuffle the examples, or with Adam or Muon chain jaxlab.optim."
+                    f"correct_drift(axis_size={self._replicas}) before the optimizer"
+                )
+                return
+
+
+def _is_label_vector(x: Any) -> bool:
+    if isinstance(x, Tracer) or (
+        isinstance(x, jax.Array) and not x.is_fully_addressable
+    ):
+        return False
+    is_integer = jnp.issubdtype(x.dtype, jnp.integer)
+    return is_integer and x.ndim == 1 and 0 < len(x) <= MAX_EXAMPLES
+
+
+def differs_by_replica(labels: np.ndarray) -> bool:
+    """Returns whether the rows of [replicas, examples] have different distributions.
+
+    It is Pearson's chi-square test. Unique values, such as indices, never differ.
+    """
+    replicas = len(labels)
+    values, codes = np.unique(labels, return_inverse=True)
+    rows = codes.reshape(labels.shape)
+    counts = np.stack([np.bincount(row, minlength=len(values)) for row in rows])
+    expected = counts.mean(axis=0)
+    chi_square = ((counts - expected) ** 2 / expected).sum()
+    degrees = (replicas - 1) * (len(values) - 1)
+    excess = chi_square - degrees
+    largest = labels.size * (min(replicas, len(values)) - 1)
+    is_significant = excess > MIN_SIGMAS * (2 * degrees) ** 0.5
+    return bool(is_significant and excess > MIN_ASSOCIATION * largest)
