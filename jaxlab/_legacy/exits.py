@@ -3,13 +3,16 @@
 import math
 from collections.abc import Callable
 
+import numpy as np
+
 from jaxlab.health.protocol import (
     STARTUP_S,
     RankStates,
     find_first_killed,
     select_failures,
 )
-from jaxlab.health.supervisor.membership import EXIT_SETTLE_S, FirstExits, Roster
+from jaxlab.health.supervisor.exits import EXIT_SETTLE_S, FirstExit, mask_first_exits
+from jaxlab.health.supervisor.membership import Roster
 from jaxlab.health.types import Phase
 
 
@@ -34,15 +37,20 @@ def find_non_retryable(
     return None
 
 
-class ExitTracker(FirstExits):
+class ExitTracker:
     """Determines which ranks exited first, and whether that was in start-up."""
 
-    mask_first_exits = FirstExits.mask_first_exits  # only own methods get old names
-
     def __init__(self, roster: Roster, clock: Callable[[], float]) -> None:
-        super().__init__(roster)
+        self._roster = roster
         self._clock = clock
+        self._first_exit: FirstExit | None = None
         self.launched_at = -math.inf
+
+    def mask_first_exits(self, alive: np.ndarray, now: float) -> np.ndarray:
+        """Returns bool[n] that is false only for the ranks that died first."""
+        states = self._roster.rank_states
+        self._first_exit, alive = mask_first_exits(self._first_exit, alive, states, now)
+        return alive
 
     def find_non_retryable(self, first_attempt: bool) -> int | None:
         """Applies `find_non_retryable` once the exits have settled."""

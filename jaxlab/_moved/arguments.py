@@ -4,6 +4,30 @@ ARGUMENTS: dict[str, dict[str, dict[str, str]]] = {
     "jaxlab._legacy.exits": {
         "ExitTracker.hopeless": {"first": "first_attempt"},
     },
+    "jaxlab._legacy.shutdown": {
+        "GracefulStop.__init__": {"alone": "final_only", "journal": "event_log"},
+        "StopRequest.__new__": {
+            "ended": "exited",
+            "until": "deadline",
+            "why": "reason",
+        },
+    },
+    "jaxlab._legacy.supervisor": {
+        "DebuggerTracker.__init__": {"journal": "event_log"},
+        "DebuggerTracker.found": {"why": "reason"},
+        "DebuggerTracker.left_out": {"board": "status", "rows": "states"},
+        "HardwareHistory.__init__": {"journal": "event_log"},
+        "HardwareHistory.amended": {"rows": "states"},
+        "HardwareHistory.explained": {"rows": "states"},
+        "HardwareHistory.take": {"words": "host_events"},
+        "ProfileRequests.__init__": {"journal": "event_log"},
+        "ProfileRequests.answered": {"pace": "step_time"},
+        "ProfileRequests.ask": {"pace": "step_time"},
+        "ProfileRequests.learn": {"pace": "step_time"},
+        "ProfileRequests.look_early": {"pace": "step_time"},
+        "RootCauseAnalyzer.answer": {"board": "status"},
+        "RootCauseAnalyzer.explain": {"board": "status"},
+    },
     "jaxlab.checkpoint": {"compare": {"wanted": "expected", "where": "path"}},
     "jaxlab.checkpoint.manifest": {"write": {"leave_out": "exclude"}},
     "jaxlab.checkpoint.replication": {
@@ -127,17 +151,8 @@ ARGUMENTS: dict[str, dict[str, dict[str, str]]] = {
         "read_row": {"row": "entry"},
         "untold": {"rows": "states"},
     },
-    "jaxlab.health.supervisor.debugger": {
-        "DebuggerTracker.__init__": {"journal": "event_log"},
-        "DebuggerTracker.found": {"why": "reason"},
-        "DebuggerTracker.left_out": {"board": "status", "rows": "states"},
-    },
     "jaxlab.health.supervisor.hardware_history": {
         "EventRecord.__new__": {"last": "time", "told": "host_event"},
-        "HardwareHistory.__init__": {"journal": "event_log"},
-        "HardwareHistory.amended": {"rows": "states"},
-        "HardwareHistory.explained": {"rows": "states"},
-        "HardwareHistory.take": {"words": "host_events"},
         "HostEvent.__new__": {"fact": "event"},
     },
     "jaxlab.health.supervisor.membership": {
@@ -145,24 +160,7 @@ ARGUMENTS: dict[str, dict[str, dict[str, str]]] = {
         "Roster.request": {"number": "request_id"},
     },
     "jaxlab.health.supervisor.profile_requests": {
-        "PendingRequest.__new__": {"number": "id", "until": "deadline"},
-        "ProfileRequests.__init__": {"journal": "event_log"},
-        "ProfileRequests.answered": {"pace": "step_time"},
-        "ProfileRequests.ask": {"pace": "step_time"},
-        "ProfileRequests.learn": {"pace": "step_time"},
-        "ProfileRequests.look_early": {"pace": "step_time"},
-    },
-    "jaxlab.health.supervisor.root_cause": {
-        "RootCauseAnalyzer.answer": {"board": "status"},
-        "RootCauseAnalyzer.explain": {"board": "status"},
-    },
-    "jaxlab.health.supervisor.shutdown": {
-        "GracefulStop.__init__": {"alone": "final_only", "journal": "event_log"},
-        "StopRequest.__new__": {
-            "ended": "exited",
-            "until": "deadline",
-            "why": "reason",
-        },
+        "PendingRequest.__new__": {"number": "id", "until": "deadline"}
     },
     "jaxlab.health.supervisor.supervisor": {
         "Supervisor.__init__": {

@@ -9,6 +9,40 @@ MEMBERS: dict[str, dict[str, dict[str, str]]] = {
             "launched": "launched_at",
         },
     },
+    "jaxlab._legacy.shutdown": {
+        "GracefulStop": {"resume": "clear", "turn": "poll", "want": "request"},
+        "StopRequest": {"ended": "exited", "until": "deadline", "why": "reason"},
+    },
+    "jaxlab._legacy.supervisor": {
+        "DebuggerTracker": {
+            "found": "record_pause",
+            "left_out": "discount_pause",
+            "there": "is_active",
+        },
+        "HardwareHistory": {
+            "amended": "evict_broken_slots",
+            "broken": "broken_slots",
+            "explained": "annotate_diagnosis",
+            "take": "record",
+        },
+        "ProfileRequests": {
+            "answered": "poll",
+            "ask": "request",
+            "awaited": "is_pending",
+            "early": "pop_early_result",
+            "forget": "expire",
+            "learn": "request_baseline",
+            "look_early": "request_early",
+            "rest": "cooldown_until",
+        },
+        "RootCauseAnalyzer": {
+            "answer": "serve_dump_request",
+            "crash": "analyze_crash",
+            "explain": "analyze",
+        },
+        "StarvationTracker": {"take": "update"},
+        "UninstrumentedDetector": {"look": "poll", "pace": "starvation"},
+    },
     "jaxlab.checkpoint.replication": {
         "WritePlan": {
             "alone": "num_unreplicated",
@@ -24,9 +58,7 @@ MEMBERS: dict[str, dict[str, dict[str, str]]] = {
     },
     "jaxlab.health.supervisor.uninstrumented": {
         "StackLocation": {"signs": "stats", "waits": "in_jax"},
-        "StarvationTracker": {"take": "update"},
         "StatsSample": {"at": "time", "signs": "stats"},
-        "UninstrumentedDetector": {"look": "poll", "pace": "starvation"},
     },
     "jaxlab.health.supervisor.diagnostics.log_errors": {
         "LogTail": {"certain": "is_fatal"}
@@ -80,21 +112,8 @@ MEMBERS: dict[str, dict[str, dict[str, str]]] = {
     "jaxlab.health.measurement.recorder": {
         "Recorder": {"tell_collections": "record_gc_pauses"}
     },
-    "jaxlab.health.supervisor.debugger": {
-        "DebuggerTracker": {
-            "found": "record_pause",
-            "left_out": "discount_pause",
-            "there": "is_active",
-        }
-    },
     "jaxlab.health.supervisor.hardware_history": {
         "EventRecord": {"last": "time", "told": "host_event"},
-        "HardwareHistory": {
-            "amended": "evict_broken_slots",
-            "broken": "broken_slots",
-            "explained": "annotate_diagnosis",
-            "take": "record",
-        },
         "HostEvent": {"fact": "event", "places": "affected_slots"},
     },
     "jaxlab.health.supervisor.membership": {
@@ -118,28 +137,7 @@ MEMBERS: dict[str, dict[str, dict[str, str]]] = {
         },
     },
     "jaxlab.health.supervisor.profile_requests": {
-        "PendingRequest": {"number": "id", "until": "deadline"},
-        "ProfileRequests": {
-            "answered": "poll",
-            "ask": "request",
-            "awaited": "is_pending",
-            "early": "pop_early_result",
-            "forget": "expire",
-            "learn": "request_baseline",
-            "look_early": "request_early",
-            "rest": "cooldown_until",
-        },
-    },
-    "jaxlab.health.supervisor.root_cause": {
-        "RootCauseAnalyzer": {
-            "answer": "serve_dump_request",
-            "crash": "analyze_crash",
-            "explain": "analyze",
-        }
-    },
-    "jaxlab.health.supervisor.shutdown": {
-        "GracefulStop": {"resume": "clear", "turn": "poll", "want": "request"},
-        "StopRequest": {"ended": "exited", "until": "deadline", "why": "reason"},
+        "PendingRequest": {"number": "id", "until": "deadline"}
     },
     "jaxlab.health.supervisor.reporting.event_log": {
         "EventLog": {

@@ -53,7 +53,7 @@ MODULES: dict[str, str] = {
     "jaxlab.health.slow_link": "jaxlab.health.detectors.slow_link",
     "jaxlab.health.slow_rank": "jaxlab.health.detectors.straggler",
     "jaxlab.health.stacks": "jaxlab.health.supervisor.diagnostics.stacks",
-    "jaxlab.health.stopping": "jaxlab.health.supervisor.shutdown",
+    "jaxlab.health.stopping": "jaxlab._legacy.shutdown",
     "jaxlab.health.supervise": "jaxlab.health.supervisor.supervisor",
     "jaxlab.health.terminal": "jaxlab.health.supervisor.reporting.terminal",
     "jaxlab.health.why": "jaxlab.health.supervisor.diagnostics.stack_report",

@@ -201,7 +201,7 @@ def _show_status(arguments: Sequence[str]) -> None:
 
 
 def _dump(arguments: Sequence[str]) -> None:
-    from jaxlab.health.supervisor.root_cause import request_dump
+    from jaxlab.health.supervisor.dumps import request_dump
 
     if len(arguments) != 1:
         raise ConfigError("dump takes one folder, such as runs/gpt_tiny/health")

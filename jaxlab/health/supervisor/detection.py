@@ -1,7 +1,7 @@
 """Runs the detectors of hangs and stragglers on the agents' reports."""
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import NamedTuple
 
 import numpy as np
@@ -11,21 +11,20 @@ from jaxlab.health.detectors import slow_link, straggler
 from jaxlab.health.detectors.baseline import init_baseline, update_baseline
 from jaxlab.health.detectors.hang import detect_stall
 from jaxlab.health.steer import Certainty, Job
-from jaxlab.health.supervisor import decisions
-from jaxlab.health.supervisor.accounting import StepAccount
-from jaxlab.health.supervisor.debugger import DebuggerTracker
-from jaxlab.health.supervisor.membership import FirstExits, Roster
-from jaxlab.health.supervisor.phases import history
-from jaxlab.health.supervisor.phases.stall import Hang
-from jaxlab.health.supervisor.phases.tracker import Overdue, PhaseTracker
-from jaxlab.health.supervisor.phases.undeclared import TransferTracker
-from jaxlab.health.supervisor.profile_requests import ProfileRequests
-from jaxlab.health.supervisor.reporting.event_log import EventLog
-from jaxlab.health.supervisor.uninstrumented import (
-    UninstrumentedDetector,
-    probe_starvation,
+from jaxlab.health.supervisor import (
+    accounting,
+    debugger,
+    exits,
+    profile_requests,
+    uninstrumented,
+    watchdog,
 )
-from jaxlab.health.supervisor.watchdog import Watchdog
+from jaxlab.health.supervisor.accounting import Account
+from jaxlab.health.supervisor.actions import RecordDelays
+from jaxlab.health.supervisor.context import Context
+from jaxlab.health.supervisor.phases import tracker, undeclared
+from jaxlab.health.supervisor.phases.history import Lengths
+from jaxlab.health.supervisor.phases.stall import Hang
 from jaxlab.health.types import (
     Baseline,
     DetectConfig,
@@ -50,7 +49,9 @@ _STARVATION_PROBE_S = 2.0
 class Memory(NamedTuple):
     """The detectors' knowledge of earlier generations."""
 
-    phase_lengths: history.Lengths
+    phase_lengths: Lengths
+    last_request_id: int = 0
+    """The ids of profile requests must differ from those of earlier generations."""
     restarted_phase: Mapping[int, str] = {}
     """The phase whose hang last caused a restart, by the job's step at that time."""
     healthy_steps: tuple[tuple[int, float], ...] = ()
@@ -69,247 +70,333 @@ def expect_step_time(memory: Memory, n: int) -> float:
     return max(dict(memory.healthy_steps).get(n, last_step), last_step * last_n / n)
 
 
-class FaultDetector:
-    """Diagnoses one generation; see `Supervisor` for `profile` and `timeout`."""
+class Verdict(NamedTuple):
+    """A diagnosis, and whether its fault may end by itself."""
 
-    def __init__(
-        self,
-        job: Job,
-        roster: Roster,
-        event_log: EventLog,
-        account: StepAccount,
-        memory: Memory,
-        config: DetectConfig,
-        clock: Callable[[], float],
-        profile: bool,
-        timeout: float = math.inf,
-    ) -> None:
-        n = max(len(job.members), 1)
-        self._size = n
-        self._roster = roster
-        self._event_log = event_log
-        self._account = account
-        self._memory = memory
-        self._config = config
-        self._profile = profile
-        self.phases = PhaseTracker(roster, config, clock, memory.phase_lengths)
-        self._phase_hang: Hang | None = None
-        self.watchdog = Watchdog(roster, timeout, clock())
-        self.certainty: Certainty = "open"
-        """The certainty of the last result of `diagnose`."""
-        self.slow_fault: Diagnosis | None = None
-        """The current slowdown, even if a hang has taken its place as the suspicion."""
-        self._transfers = TransferTracker(roster)
-        self.baseline = init_baseline(config)
-        self._stragglers = straggler.init_slow(n, config)
-        self._uninstrumented = UninstrumentedDetector(
-            roster,
-            config.uninstrumented_timeout,
-            config.slow_unreported,
-            ends_standstill=not is_auto(config, "uninstrumented_timeout"),
-        )
-        self.profiles = ProfileRequests(roster, event_log, clock)
-        self._exits = FirstExits(roster)
-        self.debuggers = DebuggerTracker(event_log)
-        self._window_at = 0.0
-        self._recent_step = math.nan
-        self.is_on_probation = not set(job.probation).isdisjoint(job.members)
-        """Whether the job has yet to reach its healthy speed with a readmitted slot."""
-        self.healthy_step = math.nan
-        """The baseline's step time from before the current slowdown; NaN if unknown."""
-        if self.is_on_probation:
-            self.healthy_step = expect_step_time(memory, n)
+    diagnosis: Diagnosis
+    certainty: Certainty = "open"
 
-    def export_memory(self) -> Memory:
-        """Returns the memory for the next generation."""
-        memory = self._memory._replace(phase_lengths=self.phases.lengths)
-        if hang := self._phase_hang:
-            memory = memory._replace(restarted_phase={self._account.step: hang.phase})
-        if not math.isnan(self.healthy_step):
-            steps = *memory.healthy_steps, (self._size, self.healthy_step)
-            memory = memory._replace(healthy_steps=steps)
-        return memory
+
+class Detectors(NamedTuple):
+    """The state of one generation's detectors."""
+
+    memory: Memory
+    phases: tracker.Phases
+    watchdog: watchdog.Watchdog
+    profiles: profile_requests.Profiles
+    baseline: Baseline
+    stragglers: straggler.SlowState
+    is_on_probation: bool
+    """Whether the job has yet to reach its healthy speed with a readmitted slot."""
+    healthy_step: float
+    """The baseline's step time from before the current slowdown; NaN if unknown."""
+    recent_step: float = math.nan
+    window_at: float = 0.0
+    slow_fault: Diagnosis | None = None
+    """The current slowdown, even if a hang has taken its place as the suspicion."""
+    phase_hang: Hang | None = None
+    transfers: undeclared.Transfers = undeclared.Transfers()
+    polls: uninstrumented.Polls = uninstrumented.Polls()
+    first_exit: exits.FirstExit | None = None
+    paused_until: float = -math.inf
+    """The state of `debugger`."""
 
     @property
-    def _has_baseline(self) -> bool:
+    def has_baseline(self) -> bool:
+        """Whether the step time is known."""
         return self.baseline.step > 0  # it is NaN until the first steps
 
     def slowdown(self) -> float:
         """Returns the current step time divided by the healthy one."""
-        if not self._has_baseline:
-            return self._uninstrumented.starvation.slowdown
+        if not self.has_baseline:
+            return self.polls.starvation.slowdown
         if self.baseline.step > self.healthy_step:  # it has absorbed the slowdown
-            return self._recent_step / self.healthy_step
+            return self.recent_step / self.healthy_step
         return self.step_time() / self.baseline.step
 
     def step_time(self) -> float:
         """Returns the seconds that a step takes now, or a guess if that is unknown."""
-        if not self._has_baseline:
-            return _UNKNOWN_STEP_S * self._uninstrumented.starvation.slowdown
-        excess = float(np.max(self._stragglers.excess, initial=0.0))
-        return self.baseline.step + excess
+        if not self.has_baseline:
+            return _UNKNOWN_STEP_S * self.polls.starvation.slowdown
+        return self.baseline.step + float(np.max(self.stragglers.excess, initial=0.0))
 
-    def read_status(self, now: float) -> JobStatus:
-        """Returns the ranks' state, without debugger pauses and follow-on exits."""
-        states = self._roster.rank_states
-        status = self.debuggers.discount_pause(self._roster.job_status(), states, now)
-        if self.debuggers.is_active(now):
-            n = len(status.alive)
-            self._stragglers = straggler.init_slow(n, self._config)
-        return status._replace(alive=self._exits.mask_first_exits(status.alive, now))
 
-    def diagnose(self, job: Job, status: JobStatus, now: float) -> Diagnosis | None:
-        """Runs the detectors, most urgent first; None if there is nothing to act on."""
-        profiles = self.profiles
-        suspected = job.suspicion.diagnosis if job.suspicion else None
-        is_slow = suspected is not None and suspected.kind in steer.SLOW_KINDS
-        if is_slow or suspected is None:
-            self.slow_fault = suspected
-        has_slow_steps = is_slow and self._has_baseline
-        baseline = self.baseline
-        if has_slow_steps:  # a straggler's steps are not hangs
-            baseline = baseline._replace(step=self.step_time())
-        diagnosis = self._detect_hang(suspected, status, now, baseline)
-        if diagnosis.kind == Kind.HEALTHY:
-            diagnosis = self._uninstrumented.poll(now)
-        diagnosis, self.certainty = self._apply_timeouts(diagnosis, status, now)
-        has_cleared = suspected is not None and not has_slow_steps
-        if diagnosis.kind != Kind.HEALTHY or has_cleared:
-            return diagnosis
-        if profiled := profiles.poll(self._account.step, self.baseline.step):
-            return profiled
-        if now - self._window_at < WINDOW_PERIOD_S:
-            return None
-        self._window_at = now
-        if (window := self._account.pop_window(now)) is None:
-            return None
-        diagnosis = self._detect_stragglers(job, window, now)
-        cooling_down = now < profiles.cooldown_until
-        defer = decisions.should_defer(diagnosis, profiles.is_pending, cooling_down)
-        return None if defer else diagnosis
+def init_detectors(
+    job: Job, memory: Memory, config: DetectConfig, now: float
+) -> Detectors:
+    """Returns the detectors of a generation that starts `now`."""
+    n = max(len(job.members), 1)
+    is_on_probation = not set(job.probation).isdisjoint(job.members)
+    return Detectors(
+        memory,
+        tracker.Phases(memory.phase_lengths),
+        watchdog.Watchdog(now),
+        profile_requests.Profiles(memory.last_request_id),
+        init_baseline(config),
+        straggler.init_slow(n, config),
+        is_on_probation,
+        healthy_step=expect_step_time(memory, n) if is_on_probation else math.nan,
+    )
 
-    def pop_warning(self) -> Overdue | None:
-        """Returns a warning if a phase takes long, even if it shows progress."""
-        warning = self.phases.pop_warning()
-        if warning is None and (silence := self._uninstrumented.pop_silence()):
-            text = (
-                f"the job has had no step and no output for {format_seconds(silence)}"
-            )
-            return Overdue("", (), text)
-        return warning
 
-    def locate(self, diagnosis: Diagnosis, kind: str, now: float) -> Diagnosis | None:
-        """Profiles or probes to locate a fault; None if the result arrives later."""
-        if diagnosis.kind == Kind.COMM_HANG:  # the ranks are stuck, so the agents probe
-            delay = self._roster.probe_links()
-            self._event_log.write_delays(self._account.step, delay)
-            probed = slow_link.classify_hang(delay)
-            explained = probed.kind == Kind.COMM_HANG
-            return probed if explained else diagnosis._replace(scope="all")
-        if early := self.profiles.pop_early_result():
-            self._event_log.record("looked", self._account.step, str(early))
-            return early
-        if not self._profile:
-            links = self.profiles.probe_hosts(self._account.step)
-            return links or probe_starvation(self._roster, _STARVATION_PROBE_S)
-        self.profiles.request(kind, now, self.step_time())
-        return None
+def export_memory(detectors: Detectors, job: Job, step: int) -> Memory:
+    """Returns the memory for the generation after this one, which ends at `step`."""
+    memory = detectors.memory._replace(
+        phase_lengths=detectors.phases.lengths,
+        last_request_id=detectors.profiles.last_id,
+    )
+    if hang := detectors.phase_hang:
+        memory = memory._replace(restarted_phase={step: hang.phase})
+    if not math.isnan(detectors.healthy_step):
+        steps = *memory.healthy_steps, (len(job.members), detectors.healthy_step)
+        memory = memory._replace(healthy_steps=steps)
+    return memory
 
-    def _detect_hang(
-        self,
-        suspected: Diagnosis | None,
-        status: JobStatus,
-        now: float,
-        baseline: Baseline,
-    ) -> Diagnosis:
-        """Diagnoses a stall in the ordinary steps, or else a hang in another phase."""
-        step_fault = None if self._phase_hang else suspected
-        status = self._transfers.excuse_ranks(status, step_fault, now)
-        retried = self._memory.restarted_phase.get(self._account.step, "")
-        self.phases.update(status, now, self._has_baseline, retried)
-        diagnosis = detect_stall(status, now, baseline, self._config, steps_only=True)
-        is_stalled = diagnosis.kind != Kind.HEALTHY
-        self._phase_hang = None if is_stalled else self.phases.find_hang()
-        return self._phase_hang.diagnosis if self._phase_hang else diagnosis
 
-    def _apply_timeouts(
-        self, diagnosis: Diagnosis, status: JobStatus, now: float
-    ) -> tuple[Diagnosis, Certainty]:
-        """Decides whether a hang has timed out. The user's timeouts come first."""
-        watchdog = self.watchdog
-        has_monitor = self._account.has_monitor
-        is_excused = self.phases.has_limit() or self.debuggers.is_active(now)
-        watchdog.update(now, has_monitor, is_excused)
-        is_stall = diagnosis.kind in _STALL_KINDS
-        if watchdog.has_expired(now) and diagnosis.kind != Kind.CORRUPT:
-            return diagnosis if is_stall else watchdog.diagnose(status), "final"
+def read_status(detectors: Detectors, context: Context) -> tuple[Detectors, JobStatus]:
+    """Returns the ranks' state, without debugger pauses and follow-on exits."""
+    now = context.now
+    paused_until, status = debugger.discount_pause(
+        detectors.paused_until, context.ranks.build_status(now), context
+    )
+    if debugger.is_debugging(paused_until, now):
+        stragglers = straggler.init_slow(len(status.alive), context.settings.detect)
+        detectors = detectors._replace(stragglers=stragglers)
+    first_exit, alive = exits.mask_first_exits(
+        detectors.first_exit, status.alive, context.ranks.states, now
+    )
+    detectors = detectors._replace(
+        paused_until=paused_until,
+        first_exit=first_exit,
+        profiles=profile_requests.receive_responses(detectors.profiles, context),
+    )
+    return detectors, status._replace(alive=alive)
+
+
+def diagnose(
+    detectors: Detectors,
+    account: Account,
+    job: Job,
+    status: JobStatus,
+    context: Context,
+) -> tuple[Detectors, Account, Verdict | None]:
+    """Runs the detectors, most urgent first; None means nothing to act on."""
+    suspected = job.suspicion.diagnosis if job.suspicion else None
+    is_slow = suspected is not None and suspected.kind in steer.SLOW_KINDS
+    if is_slow or suspected is None:
+        detectors = detectors._replace(slow_fault=suspected)
+    has_slow_steps = is_slow and detectors.has_baseline
+    baseline = detectors.baseline
+    if has_slow_steps:  # a straggler's steps are not hangs
+        baseline = baseline._replace(step=detectors.step_time())
+    detectors, diagnosis = _detect_hang(
+        detectors, suspected, status, baseline, account.step, context
+    )
+    detectors, verdict = _apply_timeouts(
+        detectors, diagnosis, status, account.has_monitor, context
+    )
+    has_cleared = suspected is not None and not has_slow_steps
+    if verdict.diagnosis.kind != Kind.HEALTHY or has_cleared:
+        return detectors, account, verdict
+
+    profiles, profiled = profile_requests.evaluate_responses(
+        detectors.profiles, detectors.baseline.step, context
+    )
+    detectors = detectors._replace(profiles=profiles)
+    if profiled is not None:
+        return detectors, account, Verdict(profiled)
+    if context.now - detectors.window_at < WINDOW_PERIOD_S:
+        return detectors, account, None
+    detectors = detectors._replace(window_at=context.now)
+    account, window = accounting.pop_window(account, job.generation, context)
+    if window is None:
+        return detectors, account, None
+    detectors, diagnosis = _detect_stragglers(detectors, job, window, context)
+    is_cooling_down = context.now < detectors.profiles.cooldown_until
+    if should_defer(diagnosis, detectors.profiles.is_pending, is_cooling_down):
+        return detectors, account, None
+    return detectors, account, Verdict(diagnosis)
+
+
+def should_defer(
+    diagnosis: Diagnosis, profile_pending: bool, cooling_down: bool
+) -> bool:
+    """Returns whether to set aside a diagnosis that rests on step times alone.
+
+    A pending profile will be more informative. During the cooldown after an
+    inconclusive profile, a slowdown without a location would only trigger another.
+    """
+    located = diagnosis.ranks or diagnosis.links
+    repeated = cooling_down and diagnosis.kind in steer.SLOW_KINDS and not located
+    return profile_pending or repeated
+
+
+def pop_warning(
+    detectors: Detectors, size: int
+) -> tuple[Detectors, tracker.Overdue | None]:
+    """Returns a warning if a phase takes long, even if it shows progress."""
+    phases, warning = tracker.pop_warning(detectors.phases, size)
+    if warning is not None:
+        return detectors._replace(phases=phases), warning
+    polls, silence = uninstrumented.pop_silence(detectors.polls)
+    if not silence:
+        return detectors, None
+    text = f"the job has had no step and no output for {format_seconds(silence)}"
+    return detectors._replace(polls=polls), tracker.Overdue("", (), text)
+
+
+def locate(
+    detectors: Detectors, diagnosis: Diagnosis, kind: str, context: Context
+) -> tuple[Detectors, Diagnosis | None]:
+    """Profiles or probes to locate a fault; None if the result arrives later."""
+    if diagnosis.kind == Kind.COMM_HANG:  # the ranks are stuck, so the agents probe
+        delay = context.probe_links()
+        context.add(RecordDelays(delay))
+        probed = slow_link.classify_hang(delay)
+        is_explained = probed.kind == Kind.COMM_HANG
+        return detectors, probed if is_explained else diagnosis._replace(scope="all")
+    profiles = detectors.profiles
+    if located := profiles.early_result:
+        context.record("looked", str(located))
+        profiles = profiles._replace(early_result=None)
+    elif context.settings.profile:
+        step_time = detectors.step_time()
+        profiles = profile_requests.request(profiles, kind, step_time, context)
+    else:
+        profiles, links = profile_requests.probe_hosts(profiles, context)
+        located = links or uninstrumented.probe_starvation(_STARVATION_PROBE_S, context)
+    return detectors._replace(profiles=profiles), located
+
+
+def _detect_hang(
+    detectors: Detectors,
+    suspected: Diagnosis | None,
+    status: JobStatus,
+    baseline: Baseline,
+    step: int,
+    context: Context,
+) -> tuple[Detectors, Diagnosis]:
+    """Diagnoses a stall in a step, or else in a phase, or else one without steps."""
+    step_fault = None if detectors.phase_hang else suspected
+    transfers = undeclared.update_transfers(
+        detectors.transfers, status, step_fault, context
+    )
+    status = undeclared.excuse_ranks(transfers, status, context.now)
+    retried = detectors.memory.restarted_phase.get(step, "")
+    phases = tracker.update_phases(
+        detectors.phases, status, detectors.has_baseline, retried, context
+    )
+    detectors = detectors._replace(transfers=transfers, phases=phases, phase_hang=None)
+    config = context.settings.detect
+    stall = detect_stall(status, context.now, baseline, config, steps_only=True)
+    if stall.kind != Kind.HEALTHY:
+        return detectors, stall
+
+    phases = tracker.update_hang(phases, status, context)
+    detectors = detectors._replace(phases=phases, phase_hang=phases.hang)
+    if phases.hang is not None:
+        return detectors, phases.hang.diagnosis
+    polls, diagnosis = uninstrumented.poll(detectors.polls, context)
+    return detectors._replace(polls=polls), diagnosis
+
+
+def _apply_timeouts(
+    detectors: Detectors,
+    diagnosis: Diagnosis,
+    status: JobStatus,
+    has_monitor: bool,
+    context: Context,
+) -> tuple[Detectors, Verdict]:
+    """Decides whether a hang has timed out. The user's timeouts come first."""
+    settings = context.settings
+    is_debugging = debugger.is_debugging(detectors.paused_until, context.now)
+    is_excused = detectors.phases.has_limit() or is_debugging
+    timer = watchdog.update_watchdog(
+        detectors.watchdog, has_monitor, is_excused, context
+    )
+    is_stall = diagnosis.kind in _STALL_KINDS
+    has_expired = context.now - timer.advanced_at >= settings.timeout
+    if has_expired and diagnosis.kind != Kind.CORRUPT:
         if not is_stall:
-            return diagnosis, "open"
+            diagnosis = timer.diagnosis or watchdog.locate_hang(status, context)
+            timer = timer._replace(diagnosis=diagnosis)
+        return detectors._replace(watchdog=timer), Verdict(diagnosis, "final")
+    detectors = detectors._replace(watchdog=timer)
+    if not is_stall:
+        return detectors, Verdict(diagnosis)
 
-        certainty: Certainty = "open"
-        has_limit = False
-        if hang := self._phase_hang:
-            certainty = "certain" if hang.is_certain else "tentative"
-            has_limit = hang.has_limit and hang.is_certain
-        elif diagnosis.kind == Kind.NONCOMM_HANG and not has_monitor:
-            certainty = "final"  # it has outlasted a long timeout of its own
-            has_limit = not is_auto(self._config, "uninstrumented_timeout")
-        if has_limit:
-            return diagnosis, "final"
-        if math.isfinite(watchdog.timeout):
-            return diagnosis, "tentative"
-        return diagnosis, certainty
+    certainty: Certainty = "open"
+    has_limit = False
+    if hang := detectors.phase_hang:
+        certainty = "certain" if hang.is_certain else "tentative"
+        has_limit = hang.has_limit and hang.is_certain
+    elif diagnosis.kind == Kind.NONCOMM_HANG and not has_monitor:
+        certainty = "final"  # it has outlasted a long timeout of its own
+        has_limit = not is_auto(settings.detect, "uninstrumented_timeout")
+    if has_limit:
+        certainty = "final"
+    elif math.isfinite(settings.timeout):
+        certainty = "tentative"
+    return detectors, Verdict(diagnosis, certainty)
 
-    def _smooth_step_time(self, window: Window) -> None:
-        seconds = float(window.step.sum())
-        step = seconds / len(window.step)
-        if math.isnan(self._recent_step):
-            self._recent_step = step
-        weight = min(seconds / _SMOOTHING_S, 1.0)
-        self._recent_step += weight * (step - self._recent_step)
 
-    def _detect_stragglers(self, job: Job, window: Window, now: float) -> Diagnosis:
-        self._stragglers, diagnosis = straggler.update_slow(
-            self._stragglers, window, self.baseline, self._config
-        )
-        self.baseline = update_baseline(self.baseline, window, diagnosis)
-        self._smooth_step_time(window)
-        if self.is_on_probation:
-            if relapse := self._check_probation(job):
-                return diagnosis if diagnosis.ranks else relapse
-        elif job.suspicion is None:
-            self.healthy_step = self.baseline.step
-        elif job.asked and not diagnosis.ranks:
-            # The detector accepts a slowdown that it cannot locate as the new normal.
-            located = job.suspicion.diagnosis
-            limit = self.healthy_step * (1 + self._config.min_slowdown)
-            if (located.ranks or located.links) and self._recent_step > limit:
-                return located
-        if self._profile:
-            if self.baseline.center is not None and len(job.members) != 1:
-                self.profiles.request_baseline(now, self.step_time())
-            self.profiles.request_early(diagnosis, now, self.step_time())
-        return diagnosis
+def _smooth_step_time(recent_step: float, window: Window) -> float:
+    seconds = float(window.step.sum())
+    step = seconds / len(window.step)
+    if math.isnan(recent_step):
+        return step
+    return recent_step + min(seconds / _SMOOTHING_S, 1.0) * (step - recent_step)
 
-    def _check_probation(self, job: Job) -> Diagnosis | None:
-        """Blames the readmitted ranks if the job is slower than its healthy speed.
 
-        The straggler test cannot find such a slowdown, because that test learns its
-        baseline from this generation, which has been slow from the start. If the job is
-        fast enough, the probation ends. The result is None in that case, and also while
-        the baseline is still being learned.
-        """
-        if self.baseline.center is None:
-            return None
-        step = min(self.baseline.step, self._recent_step)
-        limit = self.healthy_step * (1 + self._config.min_slowdown)
-        if math.isnan(limit) or step <= limit:
-            self.is_on_probation = False
-            return None
-        ranks = tuple(r for r, slot in enumerate(job.members) if slot in job.probation)
-        text = (
-            f"with the readmitted rank {format_list(ranks)}, a step takes "
-            f"{format_ms(step)} instead of {format_ms(self.healthy_step)}"
-        )
-        confidence = 1 - 0.5 * limit / step
-        return Diagnosis(Kind.NONCOMM_SLOW, ranks, (), "rank", text, confidence)
+def _detect_stragglers(
+    detectors: Detectors, job: Job, window: Window, context: Context
+) -> tuple[Detectors, Diagnosis]:
+    config = context.settings.detect
+    stragglers, diagnosis = straggler.update_slow(
+        detectors.stragglers, window, detectors.baseline, config
+    )
+    baseline = update_baseline(detectors.baseline, window, diagnosis)
+    recent_step = _smooth_step_time(detectors.recent_step, window)
+    detectors = detectors._replace(
+        stragglers=stragglers, baseline=baseline, recent_step=recent_step
+    )
+    limit = detectors.healthy_step * (1 + config.min_slowdown)
+    if detectors.is_on_probation:
+        if baseline.center is not None:  # else it is still being learned
+            if relapse := _find_relapse(detectors, job, limit):
+                return detectors, diagnosis if diagnosis.ranks else relapse
+            detectors = detectors._replace(is_on_probation=False)
+    elif job.suspicion is None:
+        detectors = detectors._replace(healthy_step=baseline.step)
+    elif job.asked and not diagnosis.ranks:
+        # The detector accepts a slowdown that it cannot locate as the new normal.
+        located = job.suspicion.diagnosis
+        if (located.ranks or located.links) and recent_step > limit:
+            return detectors, located
+    if not context.settings.profile:
+        return detectors, diagnosis
+
+    profiles = detectors.profiles
+    step_time = detectors.step_time()
+    if baseline.center is not None and len(job.members) != 1:
+        profiles = profile_requests.request_baseline(profiles, step_time, context)
+    profiles = profile_requests.request_early(profiles, diagnosis, step_time, context)
+    return detectors._replace(profiles=profiles), diagnosis
+
+
+def _find_relapse(detectors: Detectors, job: Job, limit: float) -> Diagnosis | None:
+    """Names the readmitted ranks if a step takes more than `limit` seconds.
+
+    The straggler test cannot find such a slowdown, because that test learns its
+    baseline from this generation, which has been slow from the start.
+    """
+    step = min(detectors.baseline.step, detectors.recent_step)
+    if math.isnan(limit) or step <= limit:
+        return None
+    ranks = tuple(r for r, slot in enumerate(job.members) if slot in job.probation)
+    text = (
+        f"with the readmitted rank {format_list(ranks)}, a step takes "
+        f"{format_ms(step)} instead of {format_ms(detectors.healthy_step)}"
+    )
+    confidence = 1 - 0.5 * limit / step
+    return Diagnosis(Kind.NONCOMM_SLOW, ranks, (), "rank", text, confidence)

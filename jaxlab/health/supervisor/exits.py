@@ -7,15 +7,20 @@ rank that has exited.
 """
 
 import math
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
+from typing import NamedTuple
+
+import numpy as np
 
 from jaxlab.health import protocol
 from jaxlab.health.protocol import RankStates, WorkerState
 from jaxlab.health.supervisor import uninstrumented
-from jaxlab.health.supervisor.membership import STACK_DUMP_TIMEOUT_S, Roster
+from jaxlab.health.supervisor.context import Context
 from jaxlab.health.supervisor.uninstrumented import StackLocation
 from jaxlab.health.types import Phase, format_list
 
+EXIT_SETTLE_S = 0.5
+"""Seconds after a rank fails in which another may turn out to have died first."""
 BLOCKED_S = 3.0
 """Seconds for which a rank must be idle inside JAX to count as waiting for a peer."""
 NOTICE_S = 10.0
@@ -36,100 +41,127 @@ def has_failed_at_end(states: RankStates, ranks: Collection[int]) -> bool:
     return {state["code"] for r, state in states.items() if r not in ranks} == {0}
 
 
-class DepartureTracker:
-    """Tracks the ranks of a generation that have left, and the others' last work."""
+class FirstExit(NamedTuple):
+    """The failures that were reported first."""
 
-    def __init__(self, roster: Roster) -> None:
-        self._roster = roster
-        self._has_noticed = False
-        self.left_at: dict[int, float] = {}
-        """When each rank that has failed or finished did so."""
-        self._locations: dict[int, StackLocation] = {}
-        self._checked_at = self._worked_at = -math.inf
-        self._is_working = True
+    time: float
+    ranks: tuple[int, ...]
 
-    def update(self, now: float) -> None:
-        """Records the ranks that have left since the last call."""
-        states = self._roster.rank_states
-        left = [rank for rank, state in states.items() if protocol.has_left(state)]
-        self.left_at = {rank: self.left_at.get(rank, now) for rank in left}
 
-    def pop_notice(self, now: float) -> str:
-        """Returns, once, a sentence about ranks that go on long after others left."""
-        left = sorted(self.left_at)
-        others = sorted(self._roster.rank_states.keys() - {*left})
-        waited = now - min(self.left_at.values(), default=now)
-        if self._has_noticed or not others or waited < NOTICE_S:
-            return ""
-        self._has_noticed = True
-        return (
-            f"rank {format_list(left)} left {waited:.0f} s ago; waiting for rank "
-            f"{format_list(others)}"
-        )
+def mask_first_exits(
+    first: FirstExit | None, alive: np.ndarray, states: RankStates, now: float
+) -> tuple[FirstExit | None, np.ndarray]:
+    """Returns the new `first`, and bool[n] that is false for the ranks that died first.
 
-    def find_expired(self, now: float) -> tuple[int, ...]:
-        """Returns the ranks without which JAX would not have let the job go on."""
-        states = self._roster.rank_states
-        return tuple(
-            rank
-            for rank, left_at in sorted(self.left_at.items())
-            if 0 < states[rank]["timeout"] < now - left_at
-        )
+    If the exit codes do not identify them, all ranks count as alive for
+    `EXIT_SETTLE_S`; after that, the exits that were reported first are used.
+    """
+    codes = protocol.select_failures(states)
+    if not codes or alive.all():
+        return first, alive
+    first = first or FirstExit(now, tuple(codes))
+    dead = protocol.find_first_killed(codes)
+    if not dead and now - first.time >= EXIT_SETTLE_S:
+        dead = first.ranks
+    return first, ~np.isin(np.arange(len(alive)), dead)
 
-    def is_winding_down(self, now: float, limit: float, grace: float) -> bool:
-        """Returns whether to keep waiting for the processes of a failed generation.
 
-        Ranks that are still running may work on for as long as JAX would let them
-        continue without the ranks that have left. If JAX does not connect the ranks,
-        they get `limit` seconds instead. After that work has ended, the programs that
-        are already exiting get `grace` seconds for their threads and exit handlers.
-        """
-        states = self._roster.rank_states
-        since = min(self.left_at.values(), default=now)
-        can_shut_down = all(state["finished"] for state in states.values())
-        active = [
-            rank
-            for rank, state in states.items()
-            if not state["exited"] and (can_shut_down or not state["finished"])
-        ]
-        peers = [rank for rank in active if rank not in self.left_at]
-        is_joined = any(states[rank]["timeout"] for rank in self.left_at)
-        in_time = not self.find_expired(now) if is_joined else now - since < limit
-        if peers and in_time and self._check_peers(peers, now - since, now):
-            self._worked_at = now
-            return True
-        is_exiting = len(active) > len(peers)
-        return is_exiting and now < max(self._worked_at, since) + grace
+class Departures(NamedTuple):
+    """The ranks of a generation that have left, and the others' last work."""
 
-    def _check_peers(self, peers: Collection[int], waited: float, now: float) -> bool:
-        """Returns whether any of the ranks `peers` does more than wait in a collective.
+    left_at: Mapping[int, float] = {}
+    """When each rank that has failed or finished did so."""
+    has_noticed: bool = False
+    locations: Mapping[int, StackLocation] = {}
+    checked_at: float = -math.inf
+    is_working: bool = True
+    """The result of that check."""
+    worked_at: float = -math.inf
 
-        The answer comes from the ranks' stacks and CPU time, and is cached. `waited` is
-        the seconds since the first rank left; the longer that is, the less often the
-        stacks are read.
-        """
-        states = self._roster.rank_states
-        peers = [rank for rank in peers if not _is_stuck_in_step(states[rank], now)]
-        if not peers:
-            return False
-        if now - self._checked_at < min(max(waited / 4, 1.0), MAX_CHECK_INTERVAL_S):
-            return self._is_working
-        self._checked_at = now
-        reports = self._roster.collect_diagnostics(STACK_DUMP_TIMEOUT_S, native=False)
-        locations = uninstrumented.update_locations(self._locations, reports, now)
-        self._locations = {}
-        blocked = set()
-        for rank, location in locations.items():
-            stats = reports[rank].stats
-            seconds = now - location.since
-            used = stats.cpu_time - location.stats.cpu_time
-            if used > uninstrumented.MAX_IDLE_CPU * seconds:
-                location = location._replace(since=now, stats=stats)
-            elif location.in_jax and seconds >= BLOCKED_S:
-                blocked.add(rank)
-            self._locations[rank] = location
-        self._is_working = not blocked.issuperset(peers)
-        return self._is_working
+
+def update_departures(departures: Departures, context: Context) -> Departures:
+    """Records the ranks that have left, and logs once if others go on for long."""
+    now = context.now
+    states = context.ranks.states
+    left = sorted(rank for rank, state in states.items() if protocol.has_left(state))
+    left_at = {rank: departures.left_at.get(rank, now) for rank in left}
+    others = sorted(states.keys() - {*left})
+    waited = now - min(left_at.values(), default=now)
+    if departures.has_noticed or not others or waited < NOTICE_S:
+        return departures._replace(left_at=left_at)
+    text = f"rank {format_list(left)} left {waited:.0f} s ago"
+    context.record("waiting", f"{text}; waiting for rank {format_list(others)}")
+    return departures._replace(left_at=left_at, has_noticed=True)
+
+
+def find_expired(departures: Departures, context: Context) -> tuple[int, ...]:
+    """Returns the ranks without which JAX would not have let the job go on."""
+    return tuple(
+        rank
+        for rank, left_at in departures.left_at.items()
+        if 0 < context.ranks.states[rank]["timeout"] < context.now - left_at
+    )
+
+
+def wait_for_last_work(
+    departures: Departures, limit: float, context: Context
+) -> tuple[Departures, bool]:
+    """Returns whether to keep waiting for the processes of a failed generation.
+
+    Ranks that are still running may work on for as long as JAX would let them continue
+    without the ranks that have left. If JAX does not connect the ranks, they get
+    `limit` seconds instead. After that work has ended, the programs that are already
+    exiting get the grace period for their threads and exit handlers.
+    """
+    now = context.now
+    states = context.ranks.states
+    since = min(departures.left_at.values(), default=now)
+    can_shut_down = all(state["finished"] for state in states.values())
+    active = [
+        rank
+        for rank, state in states.items()
+        if not state["exited"] and (can_shut_down or not state["finished"])
+    ]
+    peers = [rank for rank in active if rank not in departures.left_at]
+    is_in_time = now - since < limit
+    if any(states[rank]["timeout"] for rank in departures.left_at):
+        is_in_time = not find_expired(departures, context)
+    unstuck = [rank for rank in peers if not _is_stuck_in_step(states[rank], now)]
+    if unstuck and is_in_time:
+        departures = _check_peers(departures, unstuck, now - since, context)
+        if departures.is_working:
+            return departures._replace(worked_at=now), True
+    is_exiting = len(active) > len(peers)
+    until = max(departures.worked_at, since) + context.settings.grace
+    return departures, is_exiting and now < until
+
+
+def _check_peers(
+    departures: Departures, peers: Collection[int], waited: float, context: Context
+) -> Departures:
+    """Checks whether any of the ranks `peers` does more than wait in a collective.
+
+    The answer comes from the ranks' stacks and CPU time. `waited` is the seconds since
+    the first rank left; the longer that is, the less often the stacks are read.
+    """
+    now = context.now
+    if now - departures.checked_at < min(max(waited / 4, 1.0), MAX_CHECK_INTERVAL_S):
+        return departures
+    reports = context.read_stacks()
+    locations = uninstrumented.update_locations(departures.locations, reports, now)
+    blocked = set()
+    for rank, location in locations.items():
+        stats = reports[rank].stats
+        seconds = now - location.since
+        used = stats.cpu_time - location.stats.cpu_time
+        if used > uninstrumented.MAX_IDLE_CPU * seconds:
+            locations[rank] = location._replace(since=now, stats=stats)
+        elif location.in_jax and seconds >= BLOCKED_S:
+            blocked.add(rank)
+    is_working = not blocked.issuperset(peers)
+    return departures._replace(
+        locations=locations, checked_at=now, is_working=is_working
+    )
 
 
 def _is_stuck_in_step(state: WorkerState, now: float) -> bool:

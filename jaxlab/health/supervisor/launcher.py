@@ -78,7 +78,7 @@ class Launcher:
 
     def plan_job(self, now: float) -> Job:
         """Returns a job on the connected hosts; raises `UserError` if too few."""
-        slots = tuple(self.find_new_slots(Job(())))
+        slots = self.list_slots()
         members = steer.next_members(Job(slots), (), now, self.config)
         if not members:
             raise UserError(
@@ -124,15 +124,10 @@ class Launcher:
         )
         self._event_log.record("warning", step, text)
 
-    def find_new_slots(self, job: Job) -> list[Slot]:
-        """Returns the slots of hosts that have an agent, but no slot in the job yet."""
-        known_hosts = {slot.host for slot in (*job.members, *job.spares)}
-        known_hosts.update(slot.host for slot, _ in job.evicted)
-        slots = []
-        for host in self._hosts:
-            if host not in known_hosts and host in self._roster.agents:
-                slots += self._list_slots(host)
-        return slots
+    def list_slots(self) -> tuple[Slot, ...]:
+        """Returns the usable slots of the hosts whose agent has connected."""
+        hosts = [host for host in self._hosts if host in self._roster.agents]
+        return tuple(slot for host in hosts for slot in self._list_host_slots(host))
 
     def _adapt_to_devices(self, hosts: Sequence[str]) -> None:
         """Reports how the hosts' GPUs are divided, and plans the job's sizes."""
@@ -150,7 +145,7 @@ class Launcher:
         sizes = self.config.sizes or tuple(plan)
         self.config = dataclasses.replace(self.config, sizes=sizes)
 
-    def _list_slots(self, host: str) -> list[Slot]:
+    def _list_host_slots(self, host: str) -> list[Slot]:
         """Returns the slots of a connected host in which the command can run."""
         agent = self._roster.agents[host]
         count = self._hosts[host]

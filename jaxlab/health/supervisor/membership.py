@@ -4,30 +4,23 @@ import math
 import time
 from collections.abc import Callable, Container, Mapping, Sequence
 from pathlib import Path
-from signal import SIGKILL
 from typing import Any
 
 import numpy as np
 
 from jaxlab.health import messages, protocol
 from jaxlab.health.steer import Slot
+from jaxlab.health.supervisor import observation
 from jaxlab.health.supervisor.clock import AwakeClock
 from jaxlab.health.supervisor.diagnostics import stack_report
 from jaxlab.health.supervisor.diagnostics.stack_report import RankDiagnostics
 from jaxlab.health.supervisor.hardware_history import HostEvent, parse_host_events
-from jaxlab.health.supervisor.progress import (
-    PrintedCounters,
-    StepCount,
-    renumber_samples,
-    update_counters,
-)
+from jaxlab.health.supervisor.observation import HOST_TIMEOUT_S, Observation, Ranks
 from jaxlab.health.supervisor.reporting.event_log import EventLog
-from jaxlab.health.types import JobStatus, Phase, RankSample
+from jaxlab.health.types import JobStatus, RankSample
 from jaxlab.system.channel import Channel, Message
 from jaxlab.system.host_devices import make_slot_env
 
-HOST_TIMEOUT_S = 5.0
-"""Seconds without a report after which a host is considered dead."""
 REPLY_MARGIN_S = HOST_TIMEOUT_S
 """Seconds allowed for a reply in addition to the time that the request takes."""
 STACK_DUMP_TIMEOUT_S = 1.5
@@ -66,16 +59,9 @@ class Roster:
         self._show = show
         self._start_agent = start_agent
         self.agents: dict[str, protocol.AgentInfo] = {}
-        self.rank_states: dict[int, protocol.WorkerState] = {}
-        """The latest state of each rank that has been reported."""
+        self.ranks = Ranks(launched_at=clock())
         self.samples: dict[int, list[RankSample]] = {}
-        """Step samples by rank. The supervisor removes those that it has processed."""
-        self.step_counts: dict[int, StepCount] = {}
-        """Each rank's progress, by which the samples' steps count across epochs."""
-        self.printed_counters = PrintedCounters()
-        """The counters that rank 0 has printed, in all generations."""
-        self.output_length = 0
-        """The characters of that output."""
+        """Step samples by rank. `observe` empties this and the next three fields."""
         self.slot_results: dict[Slot, str] = {}
         """The reason why each tested slot has failed; "" if it has passed."""
         self.responses: list[dict[str, Any]] = []
@@ -88,12 +74,39 @@ class Roster:
         self._relaunched: set[str] = set()
         self._generation = -1
         self._members = ()
-        self._launched_at = clock()
         self._killed: set[str] = set()
         self._delays: dict[str, np.ndarray] = {}
         self._diagnostics: dict[str, dict[int, RankDiagnostics]] = {}
         self._request_id = 0
         self._skipped = 0.0
+
+    @property
+    def rank_states(self) -> protocol.RankStates:
+        """The latest state of each rank that has been reported."""
+        return self.ranks.states
+
+    def observe(self, is_stopping: bool) -> Observation:
+        """Returns the job's state, and the news since the last call.
+
+        Lost agents are relaunched, unless the supervisor `is_stopping`.
+        """
+        unreported = () if is_stopping else self.check_liveness()
+        observed = Observation(
+            self._clock(),
+            self.ranks,
+            absent=self.absent,
+            unreported=unreported,
+            stopping=self.stopping_ranks(),
+            samples=self.samples,
+            host_events=tuple(self.host_events),
+            profiles=tuple(self.responses),
+            slot_tests=self.slot_results,
+        )
+        self.samples = {rank: [] for rank in self.samples}
+        self.host_events = []
+        self.responses = []
+        self.slot_results = {}
+        return observed
 
     def receive(self, seconds: float) -> None:
         """Handles pending messages, waiting up to `seconds` for the first one."""
@@ -142,9 +155,7 @@ class Roster:
         if message.kind == "report":
             if body.get("leaving"):
                 self._leaving.setdefault(host, now)
-            for entry in body["workers"]:
-                if int(entry["generation"]) == self._generation:
-                    self._update_rank(entry, now)
+            self._update_ranks(body["workers"], now)
             self.host_events += parse_host_events(host, self.agents[host], body)
         elif message.kind == "killed":
             self.agents[host].port = int(body["port"])
@@ -174,49 +185,21 @@ class Roster:
             self._leaving.pop(host, None)
         self.agents[host] = agent
 
-    def _update_rank(self, entry: messages.WorkerReport, now: float) -> None:
-        rank = int(entry["rank"])
-        if not 0 <= rank < len(self._members):
-            raise ValueError(f"rank {rank} is not in this generation")
-        state, samples = protocol.parse_worker_report(entry, now)
-        previous = self.rank_states.get(rank)
-        self.rank_states[rank] = protocol.merge_rank_state(previous, state)
-        count = self.step_counts[rank]
-        self.step_counts[rank], samples = renumber_samples(count, samples)
-        self.samples[rank] += samples
-        if rank == 0 and (output := entry.get("output")):
-            self._show(str(output))
-            self.printed_counters = update_counters(self.printed_counters, str(output))
-            self.output_length += len(str(output))
+    def _update_ranks(self, entries: list[messages.WorkerReport], now: float) -> None:
+        entries = [x for x in entries if int(x["generation"]) == self._generation]
+        self.ranks, samples = observation.add_reports(self.ranks, entries, now)
+        for rank, new in samples.items():
+            self.samples[rank] += new
+        for output in filter(None, map(observation.read_output, entries)):
+            self._show(output)
 
     def job_status(self) -> JobStatus:
         """Returns the state of all ranks, with times on this roster's clock."""
-        n = len(self._members)
-        now = self._clock()
-        return protocol.build_job_status(self.rank_states, n, self._launched_at, now)
+        return self.ranks.build_status(self._clock())
 
     def exit_codes(self) -> list[int | None]:
         """Returns each rank's exit code; None if it is running or unreported."""
-        ranks = range(len(self._members))
-        return [self.rank_states.get(rank, {}).get("code") for rank in ranks]
-
-    def all_exited(self) -> bool:
-        """Returns whether the processes of all ranks are gone."""
-        ranks = range(len(self._members))
-        return all(self.rank_states.get(rank, {}).get("exited") for rank in ranks)
-
-    def completed_step(self) -> int | None:
-        """Returns the last step that all ranks of this generation have completed."""
-        counts = self.step_counts.values()
-        if not counts or any(c.last is None or c.is_restored for c in counts):
-            return None
-        return min(count.total for count in counts)
-
-    def slowest_step(self) -> int | None:
-        """Returns the same, but ignores the ranks that have not completed a step."""
-        counts = self.step_counts.values()
-        steps = [c.total for c in counts if c.last is not None and not c.is_restored]
-        return min(steps, default=None)
+        return self.ranks.exit_codes()
 
     def drain_output(self, seconds: float) -> None:
         """Displays the rest of rank 0's output, for up to `seconds`."""
@@ -246,7 +229,7 @@ class Roster:
                 self._start_agent(host)
         self._lost_hosts = frozenset(lost)
         self.absent = frozenset(lost | {*self._leaving})
-        if now - self._launched_at < HOST_TIMEOUT_S:
+        if now - self.ranks.launched_at < HOST_TIMEOUT_S:
             return ()
         n = len(self._members)
         since = now - HOST_TIMEOUT_S
@@ -284,15 +267,10 @@ class Roster:
     def _reset(self, generation: int, members: Sequence[Slot]) -> None:
         self._generation = generation
         self._members = tuple(members)
-        self._launched_at = self._clock()
-        self.rank_states = {}
+        now = self._clock()
+        self.ranks = observation.start_generation(self.ranks, len(members), now)
         self.responses = []
         self.samples = {rank: [] for rank in range(len(members))}
-        count = max(
-            self.step_counts.values(), key=lambda c: c.total, default=StepCount()
-        )
-        count = count._replace(epochs=0, is_restored=count.last is not None)
-        self.step_counts = dict.fromkeys(range(len(members)), count)
 
     def start(
         self,
@@ -360,24 +338,8 @@ class Roster:
         An agent whose host is stopping then waits before it kills its workers, since
         the save may need those workers.
         """
-        self._broadcast("ping", messages.Ping(saving=self.is_saving(is_stopping=True)))
-
-    def is_saving(self, is_stopping: bool) -> bool:
-        """Returns whether a live rank is still saving.
-
-        If the job `is_stopping`, a declared checkpoint counts even without writes,
-        unless it may be waiting for a rank that was lost or killed.
-        """
-        since = self._clock() - HOST_TIMEOUT_S
-        states = self.rank_states.values()
-        running = [state for state in states if not state["exited"]]
-        live = [state for state in running if state["told"] >= since]
-        if any(state.get("saving") for state in live):
-            return True
-        is_killed = any(state["code"] == -SIGKILL for state in states)
-        if not is_stopping or is_killed or len(live) < len(running):
-            return False
-        return any(s.get("phase") == Phase.CHECKPOINT and not s["code"] for s in live)
+        is_saving = self.ranks.is_saving(self._clock(), is_stopping=True)
+        self._broadcast("ping", messages.Ping(saving=is_saving))
 
     def request_profile(
         self, request_id: int, kind: str, step: int, steps: int
@@ -483,30 +445,3 @@ def _rank_env(
 ) -> dict[str, str]:
     env = {"JAX_PROCESS_ID": str(rank)} if n > 1 else {}
     return env | make_slot_env(agent.gpus, slot.index, agent.slots, n)
-
-
-EXIT_SETTLE_S = 0.5
-"""Seconds after a rank fails in which another may turn out to have died first."""
-
-
-class FirstExits:
-    """Determines which ranks of a generation exited first."""
-
-    def __init__(self, roster: Roster) -> None:
-        self._roster = roster
-        self._first_exit: tuple[float, tuple[int, ...]] | None = None
-
-    def mask_first_exits(self, alive: np.ndarray, now: float) -> np.ndarray:
-        """Returns bool[n] that is false only for the ranks that died first.
-
-        If the exit codes do not identify them, all ranks count as alive for
-        `EXIT_SETTLE_S`; after that, the exits that were reported first are used.
-        """
-        codes = protocol.select_failures(self._roster.rank_states)
-        if not codes or alive.all():
-            return alive
-        first_exit_at, dead = self._first_exit = self._first_exit or (now, tuple(codes))
-        killed = protocol.find_first_killed(codes)
-        if not killed and now - first_exit_at < EXIT_SETTLE_S:
-            dead = ()
-        return ~np.isin(np.arange(len(alive)), killed or dead)

@@ -5,16 +5,15 @@ That module imports JAX, so it is imported only when it is needed.
 """
 
 import math
-import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
 from jaxlab.health import protocol
 from jaxlab.health.detectors import slow_link
-from jaxlab.health.supervisor.membership import Roster
-from jaxlab.health.supervisor.reporting.event_log import EventLog
+from jaxlab.health.supervisor.actions import Profile, RecordDelays
+from jaxlab.health.supervisor.context import Context
 from jaxlab.health.types import Diagnosis, Kind, format_ms
 
 if TYPE_CHECKING:
@@ -43,155 +42,162 @@ class PendingRequest(NamedTuple):
     """Whether it was sent before an alarm."""
 
 
-class ProfileRequests:
-    """Tracks the profile requests and responses of one generation."""
+class Profiles(NamedTuple):
+    """The profile requests and responses of one generation."""
 
-    def __init__(
-        self, roster: Roster, event_log: EventLog, clock: Callable[[], float]
-    ) -> None:
-        self._roster = roster
-        self._event_log = event_log
-        self._clock = clock
-        self._request_id = int(time.time())  # above the ids of earlier generations
-        self._pending: PendingRequest | None = None
-        self._baseline: ProfileTimes | None = None
-        self._unprofilable = False
-        self._early_result: Diagnosis | None = None
-        self._early_cooldown_until = -math.inf
-        self.cooldown_until = -math.inf
-        """Until this time, another profile would be inconclusive too."""
-        self.delay = np.zeros((0, 0))
-        """Seconds from rank to rank, from the last probe."""
+    last_id: int
+    pending: PendingRequest | None = None
+    responses: tuple[Mapping[str, Any], ...] = ()
+    """Those that `evaluate_responses` has yet to read."""
+    baseline: "ProfileTimes | None" = None
+    has_failed: bool = False
+    early_result: Diagnosis | None = None
+    early_cooldown_until: float = -math.inf
+    cooldown_until: float = -math.inf
+    """Until this time, another profile would be inconclusive too."""
+    delay: np.ndarray = np.zeros((0, 0))
+    """Seconds from rank to rank, from the last probe."""
 
     @property
     def is_pending(self) -> bool:
         """Whether a response is due that is more informative than step times."""
-        return self._pending is not None and not self._pending.early
+        return self.pending is not None and not self.pending.early
 
-    def request(
-        self, kind: str, now: float, step_time: float, early: bool = False
-    ) -> None:
-        """Requests a "learn", "profile" or "probe" from a step no rank has reached.
 
-        `early` means that no alarm has been raised yet.
-        """
-        if self._pending is not None:
-            self._pending = self._pending._replace(early=self._pending.early and early)
-            return
-        states = self._roster.rank_states.values()
-        step = max((state.get("step", 0) for state in states), default=0)
-        lead_steps = 2 + math.ceil(LEAD_TIME_S / step_time)
-        # One step is added, since the first only marks the start of the second.
-        steps = max(math.ceil(PROFILE_DURATION_S / step_time) + 1, 3)
-        steps = min(steps, protocol.MAX_PROFILE_STEPS)
-        deadline = now + RESPONSE_TIMEOUT_S + (lead_steps + steps) * step_time
-        self._request_id += 1
-        self._pending = PendingRequest(self._request_id, kind, deadline, early)
-        self._roster.request_profile(self._request_id, kind, step + lead_steps, steps)
+def request(
+    profiles: Profiles,
+    kind: str,
+    step_time: float,
+    context: Context,
+    early: bool = False,
+) -> Profiles:
+    """Requests a "learn", "profile" or "probe" from a step that no rank has reached.
 
-    def request_baseline(self, now: float, step_time: float) -> None:
-        """Requests a profile of the healthy job, unless one exists or has failed."""
-        can_profile = not self._unprofilable and now > self.cooldown_until
-        if self._baseline is None and can_profile:
-            self.request("learn", now, step_time)
+    `early` means that no alarm has been raised yet.
+    """
+    if (pending := profiles.pending) is not None:
+        pending = pending._replace(early=pending.early and early)
+        return profiles._replace(pending=pending)
+    step = max((x.get("step", 0) for x in context.ranks.states.values()), default=0)
+    lead_steps = 2 + math.ceil(LEAD_TIME_S / step_time)
+    # One step is added, since the first only marks the start of the second.
+    steps = max(math.ceil(PROFILE_DURATION_S / step_time) + 1, 3)
+    steps = min(steps, protocol.MAX_PROFILE_STEPS)
+    deadline = context.now + RESPONSE_TIMEOUT_S + (lead_steps + steps) * step_time
+    pending = PendingRequest(profiles.last_id + 1, kind, deadline, early)
+    context.add(Profile(pending.id, kind, step + lead_steps, steps))
+    return profiles._replace(last_id=pending.id, pending=pending)
 
-    def request_early(self, diagnosis: Diagnosis, now: float, step_time: float) -> None:
-        """Requests a profile once the evidence of a slowdown is halfway to an alarm.
 
-        The alarm can then identify the straggler immediately. The result is discarded
-        if no alarm follows.
-        """
-        if diagnosis.kind != Kind.HEALTHY or self._baseline is None:
-            return
-        if diagnosis.confidence >= 0.5:
-            self._early_result = None
-            self.cooldown_until = -math.inf
-        elif self._pending is None and now > self._early_cooldown_until:
-            self._early_cooldown_until = now + COOLDOWN_S
-            self.request("profile", now, step_time, early=True)
+def request_baseline(
+    profiles: Profiles, step_time: float, context: Context
+) -> Profiles:
+    """Requests a profile of the healthy job, unless one exists or has failed."""
+    can_profile = not profiles.has_failed and context.now > profiles.cooldown_until
+    if profiles.baseline is None and can_profile:
+        return request(profiles, "learn", step_time, context)
+    return profiles
 
-    def pop_early_result(self) -> Diagnosis | None:
-        """Returns and clears the result of an early profile."""
-        diagnosis = self._early_result
-        self._early_result = None
-        return diagnosis
 
-    def expire(self, now: float) -> None:
-        """Drops the pending request if it has timed out."""
-        if self._pending and now > self._pending.deadline:
-            text = f"the ranks did not answer a request ({self._pending.kind})"
-            self._event_log.record("unanswered", text=text)
-            self._pending = None
+def request_early(
+    profiles: Profiles, diagnosis: Diagnosis, step_time: float, context: Context
+) -> Profiles:
+    """Requests a profile once the evidence of a slowdown is halfway to an alarm.
 
-    def poll(self, step: int, step_time: float) -> Diagnosis | None:
-        """Returns a new diagnosis from the responses, given the healthy step time."""
-        while self._roster.responses:
-            body = self._roster.responses.pop(0)
-            try:
-                diagnosis = self._handle_response(body, step, step_time)
-            except (KeyError, TypeError, ValueError) as error:
-                self._event_log.record("refused", text=f"looked: {error!r}")
-                continue
-            if diagnosis is not None:
-                return diagnosis
-        return None
+    The alarm can then identify the straggler immediately. The result is discarded if no
+    alarm follows.
+    """
+    if diagnosis.kind != Kind.HEALTHY or profiles.baseline is None:
+        return profiles
+    if diagnosis.confidence >= 0.5:
+        return profiles._replace(early_result=None, cooldown_until=-math.inf)
+    if profiles.pending is not None or context.now <= profiles.early_cooldown_until:
+        return profiles
+    profiles = profiles._replace(early_cooldown_until=context.now + COOLDOWN_S)
+    return request(profiles, "profile", step_time, context, early=True)
 
-    def _handle_response(
-        self, body: Mapping[str, Any], step: int, step_time: float
-    ) -> Diagnosis | None:
-        """Validates and evaluates a `messages.ProfileReply`."""
-        from jaxlab.health.measurement import on_demand
 
-        if self._pending is None or int(body["id"]) != self._pending.id:
-            return None
-        kind = self._pending.kind
-        early = self._pending.early
-        self._pending = None
-        if "busy" in body:
-            self.cooldown_until = self._clock() + COOLDOWN_S
-            self._event_log.record("blind", text="the program is profiling itself")
-            return None
-        if "failed" in body:
-            self._unprofilable = True
-            text = f"this program cannot be profiled: {body['failed']}"
-            self._event_log.record("blind", text=text)
-            return None
-        if kind == "probe":
-            return self._diagnose_links(body, step)
-        times = on_demand.parse_profile(body)
-        if kind == "learn" or self._baseline is None:
-            self._baseline = times
-            text = f"a healthy step takes {format_ms(step_time)}"
-            self._event_log.record("learned", step, text)
-            return None
-        diagnosis = on_demand.compare_profiles(self._baseline, times)
-        if diagnosis.kind == Kind.COMM_SLOW and "delay" in body:
-            links = self._diagnose_links(body, step)
-            evidence = f"{diagnosis.evidence}; {links.evidence}"
-            diagnosis = links._replace(evidence=evidence)
-        located = diagnosis.ranks or diagnosis.links
-        if early:
-            self._early_result = diagnosis if located else None
-            return None
-        self._event_log.record("looked", step, str(diagnosis))
-        if not located:
-            self.cooldown_until = self._clock() + COOLDOWN_S
-        return diagnosis
+def receive_responses(profiles: Profiles, context: Context) -> Profiles:
+    """Keeps the new responses, and drops the pending request if it has timed out."""
+    if profiles.pending and context.now > profiles.pending.deadline:
+        text = f"the ranks did not answer a request ({profiles.pending.kind})"
+        context.record("unanswered", text)
+        profiles = profiles._replace(pending=None)
+    responses = profiles.responses + context.observation.profiles
+    return profiles._replace(responses=responses)
 
-    def probe_hosts(self, step: int) -> Diagnosis | None:
-        """Locates slow links with the agents' probe; a second one must confirm them."""
-        delay = PROBE_TIMEOUT_S
-        diagnosis = None
-        for _ in range(2):
-            delay = np.minimum(delay, self._roster.probe_links(PROBE_TIMEOUT_S))
-            self.delay = delay
-            diagnosis = slow_link.classify_matrix(delay)
-            if diagnosis.kind != Kind.COMM_SLOW:
-                return None
-        self._event_log.write_delays(step, self.delay)
-        return diagnosis
 
-    def _diagnose_links(self, body: Mapping[str, Any], step: int) -> Diagnosis:
-        self.delay = protocol.decode_delays(body["delay"])
-        self._event_log.write_delays(step, self.delay)
-        return slow_link.classify_matrix(self.delay)
+def evaluate_responses(
+    profiles: Profiles, step_time: float, context: Context
+) -> tuple[Profiles, Diagnosis | None]:
+    """Returns a new diagnosis from the responses, given the healthy step time."""
+    responses = profiles.responses
+    profiles = profiles._replace(responses=())
+    for body in responses:
+        pending = profiles.pending
+        try:
+            if pending is not None and int(body["id"]) == pending.id:
+                profiles = profiles._replace(pending=None)
+                return _evaluate(profiles, pending, body, step_time, context)
+        except (KeyError, TypeError, ValueError) as error:
+            context.record("refused", f"looked: {error!r}")
+    return profiles, None
+
+
+def _evaluate(
+    profiles: Profiles,
+    answered: PendingRequest,
+    body: Mapping[str, Any],
+    step_time: float,
+    context: Context,
+) -> tuple[Profiles, Diagnosis | None]:
+    """Validates and evaluates a `messages.ProfileReply`."""
+    from jaxlab.health.measurement import on_demand
+
+    if "busy" in body:
+        context.record("blind", "the program is profiling itself")
+        return profiles._replace(cooldown_until=context.now + COOLDOWN_S), None
+    if "failed" in body:
+        context.record("blind", f"this program cannot be profiled: {body['failed']}")
+        return profiles._replace(has_failed=True), None
+    if answered.kind == "probe":
+        return _diagnose_links(profiles, body, context)
+    times = on_demand.parse_profile(body)
+    if answered.kind == "learn" or profiles.baseline is None:
+        context.record("learned", f"a healthy step takes {format_ms(step_time)}")
+        return profiles._replace(baseline=times), None
+
+    diagnosis = on_demand.compare_profiles(profiles.baseline, times)
+    if diagnosis.kind == Kind.COMM_SLOW and "delay" in body:
+        profiles, links = _diagnose_links(profiles, body, context)
+        diagnosis = links._replace(evidence=f"{diagnosis.evidence}; {links.evidence}")
+    is_located = bool(diagnosis.ranks or diagnosis.links)
+    if answered.early:
+        return profiles._replace(early_result=diagnosis if is_located else None), None
+    context.record("looked", str(diagnosis))
+    if not is_located:
+        profiles = profiles._replace(cooldown_until=context.now + COOLDOWN_S)
+    return profiles, diagnosis
+
+
+def _diagnose_links(
+    profiles: Profiles, body: Mapping[str, Any], context: Context
+) -> tuple[Profiles, Diagnosis]:
+    delay = protocol.decode_delays(body["delay"])
+    context.add(RecordDelays(delay))
+    return profiles._replace(delay=delay), slow_link.classify_matrix(delay)
+
+
+def probe_hosts(
+    profiles: Profiles, context: Context
+) -> tuple[Profiles, Diagnosis | None]:
+    """Locates slow links with the agents' probe; a second one must confirm them."""
+    delay = np.minimum(context.probe_links(), PROBE_TIMEOUT_S)
+    if slow_link.classify_matrix(delay).kind == Kind.COMM_SLOW:
+        delay = np.minimum(context.probe_links(number=1), delay)
+    profiles = profiles._replace(delay=delay)
+    diagnosis = slow_link.classify_matrix(delay)
+    if diagnosis.kind != Kind.COMM_SLOW:
+        return profiles, None
+    context.add(RecordDelays(delay))
+    return profiles, diagnosis

@@ -4,56 +4,51 @@ The test covers a slot's devices, its CPU and its links. It cannot see a fault t
 the job's own work brings out, so a slot that passes is on probation: see `detection`.
 """
 
-from collections.abc import Container
+from collections.abc import Container, Mapping
 
 import numpy as np
 
 from jaxlab.health import steer
 from jaxlab.health.detectors.slow_link import classify_matrix
 from jaxlab.health.steer import Job, Slot
-from jaxlab.health.supervisor.membership import Roster
-from jaxlab.health.supervisor.reporting.event_log import EventLog
+from jaxlab.health.supervisor.actions import CheckSlot
+from jaxlab.health.supervisor.context import Context
 
 
-class SlotTester:
-    """Tests each evicted slot every `interval` seconds, while the job runs."""
+def check_evicted_slots(
+    job: Job, tested_at: Mapping[Slot, float], broken: Container[Slot], context: Context
+) -> tuple[Job, Mapping[Slot, float]]:
+    """Readmits the slots that have passed, and starts the tests that are due.
 
-    def __init__(self, roster: Roster, event_log: EventLog, interval: float) -> None:
-        self._roster = roster
-        self._event_log = event_log
-        self._interval = interval
-        self._tested_at: dict[Slot, float] = {}
-
-    def poll(self, job: Job, broken: Container[Slot], now: float, step: int) -> Job:
-        """Starts the tests that are due; returns the job with the slots that passed."""
-        results = self._roster.slot_results
-        self._roster.slot_results = {}
-        for slot, evicted_at in job.evicted:
-            if slot in job.barred or slot in broken or slot.host in job.absent:
+    `tested_at` has the time of each slot's last test, and is returned updated.
+    """
+    results = context.observation.slot_tests
+    for slot, evicted_at in job.evicted:
+        if slot in job.barred or slot in broken or slot.host in job.absent:
+            continue
+        last = max(tested_at.get(slot, evicted_at), evicted_at)
+        if slot in results and last > evicted_at:
+            failure = results[slot] or _check_links(job, slot, context)
+            if failure:
+                context.record("test", f"{slot} stays evicted: {failure}", passed=False)
                 continue
-            tested_at = max(self._tested_at.get(slot, evicted_at), evicted_at)
-            if slot in results and tested_at > evicted_at:
-                failure = results[slot] or self._test_links(job, slot)
-                self._record(slot, failure, step)
-                job = job if failure else steer.readmit(job, slot)
-            elif now - tested_at >= self._interval:
-                self._tested_at[slot] = now
-                self._roster.start_slot_test(slot)
-        return job
+            context.record("test", f"{slot} has passed, and is a spare", passed=True)
+            job = steer.readmit(job, slot)
+        elif context.now - last >= context.settings.steer.readmit_after:
+            tested_at = {**tested_at, slot: context.now}
+            context.add(CheckSlot(slot))
+    return job, tested_at
 
-    def _test_links(self, job: Job, slot: Slot) -> str:
-        """Returns what is wrong with a slot's links to the job; "" if nothing."""
-        index = len(job.members)
-        delay = self._roster.probe_links(slots=(*job.members, slot))
-        if np.isinf(delay[index]).any() or np.isinf(delay[:, index]).any():
-            return "a link to the job's hosts is down"
-        diagnosis = classify_matrix(delay)
-        if index in diagnosis.ranks or any(index in link for link in diagnosis.links):
-            return "a link to the job's hosts is slow"
-        return ""
 
-    def _record(self, slot: Slot, failure: str, step: int) -> None:
-        outcome = (
-            f"stays evicted: {failure}" if failure else "has passed, and is a spare"
-        )
-        self._event_log.record("test", step, f"{slot} {outcome}", passed=not failure)
+def _check_links(job: Job, slot: Slot, context: Context) -> str:
+    """Returns what is wrong with a slot's links to the job; "" if nothing."""
+    index = len(job.members)
+    delay = context.probe_links((*job.members, slot))
+    if np.isinf(delay[index]).any() or np.isinf(delay[:, index]).any():
+        return "a link to the job's hosts is down"
+    if np.isnan(delay).all() and any(x.host != slot.host for x in job.members):
+        return "its links could not be measured"
+    diagnosis = classify_matrix(delay)
+    if index in diagnosis.ranks or any(index in link for link in diagnosis.links):
+        return "a link to the job's hosts is slow"
+    return ""

@@ -9,20 +9,20 @@ A condition that most ranks share is a fault only if the user has set a timeout.
 """
 
 import math
-from collections import deque
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 
 from jaxlab.health.protocol import has_left
+from jaxlab.health.supervisor.context import Context, Reports
 from jaxlab.health.supervisor.diagnostics import stack_report
 from jaxlab.health.supervisor.diagnostics.process_stats import ProcessStats
 from jaxlab.health.supervisor.diagnostics.stack_report import RankDiagnostics
-from jaxlab.health.supervisor.membership import STACK_DUMP_TIMEOUT_S
 from jaxlab.health.supervisor.phases.activity import has_transferred
 from jaxlab.health.supervisor.phases.timeouts import NEW_OVERDUE_S
-from jaxlab.health.types import DetectConfig, Diagnosis, Kind, format_list
+from jaxlab.health.types import Diagnosis, Kind, format_list
+from jaxlab.system.auto import is_auto
 
 POLL_INTERVAL_S = 10.0
 """Seconds between polls of the ranks' process statistics."""
@@ -81,11 +81,10 @@ def detect_starvation(
     return Diagnosis(Kind.NONCOMM_SLOW, starved, (), "rank", text, confidence)
 
 
-def probe_starvation(roster: Any, seconds: float) -> Diagnosis | None:
+def probe_starvation(seconds: float, context: Context) -> Diagnosis | None:
     """Locates a known slowdown in ranks that are starved of CPU, if there are any."""
-    before = roster.collect_diagnostics(0.0)
-    roster.receive_until(lambda: False, seconds)
-    after = roster.collect_diagnostics(0.0)
+    before = context.read_stats()
+    after = context.read_stats(delay=seconds)
     interval = seconds / 10  # a lower minimum demand, as the others mostly wait
     ranks = before.keys() & after.keys()
     shares = {r: cpu_share(before[r].stats, after[r].stats, interval) for r in ranks}
@@ -138,49 +137,46 @@ def estimate_slowdown(
     return float(max(slowdown, 1.0))
 
 
-class StarvationTracker:
-    """Detects CPU starvation against a baseline from polls without any."""
+class Starvation(NamedTuple):
+    """The ranks that are starved of CPU, and a baseline from polls without any."""
 
-    def __init__(self, patience: float) -> None:
-        """A slowdown is estimated only after `patience` seconds of starvation."""
-        self._patience = patience
-        self._baseline: deque[np.ndarray] = deque(maxlen=BASELINE_POLLS)
-        self._starved_ranks: tuple[int, ...] = ()
-        self._onset = StatsSample(0.0, {})
-        self.slowdown = 1.0
-        """The result of `estimate_slowdown`; 1 if there is no evidence."""
+    baseline: tuple[np.ndarray, ...] = ()
+    ranks: tuple[int, ...] = ()
+    onset: StatsSample = StatsSample(0.0, {})
+    slowdown: float = 1.0
+    """The result of `estimate_slowdown`; 1 if there is no evidence."""
 
-    def update(self, before: StatsSample, now: StatsSample) -> Diagnosis:
-        """Diagnoses starvation in the interval between two polls."""
-        seconds = now.time - before.time
-        recent = counter_rates(before, now)
-        baseline = np.median(self._baseline or [recent], axis=0)
-        ran, waited, _ = baseline.sum(axis=1)
-        # A rank that starts many threads also waits for CPUs, but its CPU time rises.
-        has_dropped = Rates(*recent).cpu.sum() < STARVED_FRACTION * ran
-        earlier = ran / (ran + waited) if has_dropped else math.nan
-        shares = {
-            r: cpu_share(before.stats[r], now.stats[r], seconds) for r in now.stats
-        }
-        diagnosis = detect_starvation(shares, earlier)
-        self.slowdown = 1.0
-        if not diagnosis.ranks:
-            self._starved_ranks = ()
-            self._baseline.append(recent)
-            return diagnosis
-        if self._starved_ranks != diagnosis.ranks:
-            self._starved_ranks = diagnosis.ranks
-            self._onset = before
-        onset = self._onset
-        if now.time - onset.time < POLL_INTERVAL_S:
-            return HEALTHY  # the first intervals are too short for a diagnosis
-        if not self._baseline or now.time - onset.time < self._patience:
-            return diagnosis
-        current = counter_rates(onset, now)
-        self.slowdown = estimate_slowdown(baseline, current, diagnosis.ranks)
-        evidence = f"; in {now.time - onset.time:.0f} s the job has made "
-        evidence += f"{1 / self.slowdown:.0%} of its usual progress"
-        return diagnosis._replace(evidence=diagnosis.evidence + evidence)
+
+def update_starvation(
+    state: Starvation, before: StatsSample, now: StatsSample, patience: float
+) -> tuple[Starvation, Diagnosis]:
+    """Diagnoses starvation in the interval between two polls.
+
+    A slowdown is estimated only after `patience` seconds of starvation.
+    """
+    seconds = now.time - before.time
+    recent = counter_rates(before, now)
+    baseline = np.median(state.baseline or [recent], axis=0)
+    ran, waited, _ = baseline.sum(axis=1)
+    # A rank that starts many threads also waits for CPUs, but its CPU time rises.
+    has_dropped = Rates(*recent).cpu.sum() < STARVED_FRACTION * ran
+    earlier = ran / (ran + waited) if has_dropped else math.nan
+    shares = {r: cpu_share(before.stats[r], now.stats[r], seconds) for r in now.stats}
+    diagnosis = detect_starvation(shares, earlier)
+    if not diagnosis.ranks:
+        return Starvation((*state.baseline, recent)[-BASELINE_POLLS:]), diagnosis
+
+    onset = state.onset if state.ranks == diagnosis.ranks else before
+    state = Starvation(state.baseline, diagnosis.ranks, onset)
+    duration = now.time - onset.time
+    if duration < POLL_INTERVAL_S:
+        return state, HEALTHY  # the first intervals are too short for a diagnosis
+    if not state.baseline or duration < patience:
+        return state, diagnosis
+    slowdown = estimate_slowdown(baseline, counter_rates(onset, now), diagnosis.ranks)
+    evidence = f"{diagnosis.evidence}; in {duration:.0f} s the job has made "
+    evidence += f"{1 / slowdown:.0%} of its usual progress"
+    return state._replace(slowdown=slowdown), diagnosis._replace(evidence=evidence)
 
 
 class StackLocation(NamedTuple):
@@ -262,97 +258,94 @@ def detect_standstill(
     )
 
 
-class UninstrumentedDetector:
-    """Polls a `supervisor.membership.Roster` whose ranks do not report steps.
+class Polls(NamedTuple):
+    """The knowledge of a job whose ranks do not report steps."""
 
-    `limit` is the hang timeout: seconds without any output, transfer of data or change
-    of stack. With `ends_standstill`, it also applies if all ranks are idle alike. For
-    `patience`, see `StarvationTracker`.
+    first_at: float = math.inf
+    next_at: float = -math.inf
+    last_at: float = -math.inf
+    reports: Reports = {}
+    """Those of the poll at `last_at`."""
+    output_at: float = -math.inf
+    next_stacks_at: float = -math.inf
+    locations: Mapping[int, StackLocation] = {}
+    diagnosis: Diagnosis = HEALTHY
+    warn_after: float = NEW_OVERDUE_S
+    starvation: Starvation = Starvation()
+
+
+def pop_silence(polls: Polls) -> tuple[Polls, float]:
+    """Returns the seconds without output if they merit a warning, and else 0.
+
+    The next warning takes twice as long, since the program may rarely log.
     """
+    silence = polls.last_at - polls.output_at if polls.reports else 0.0
+    if silence < polls.warn_after:
+        return polls, 0.0
+    return polls._replace(warn_after=2 * silence), silence
 
-    def __init__(
-        self,
-        roster: Any,
-        limit: float,
-        patience: float = DetectConfig.slow_unreported,
-        ends_standstill: bool = False,
-    ) -> None:
-        self._roster = roster
-        self._limit = limit
-        self._ends_standstill = ends_standstill
-        self._next_poll = self._last_output = self._next_stack_dump = -math.inf
-        self._first_poll = math.inf
-        self._last = StatsSample(-math.inf, {})
-        self._locations: dict[int, StackLocation] = {}
-        self._diagnosis = HEALTHY
-        self._reports: Mapping[int, RankDiagnostics] = {}
-        self._warn_after = NEW_OVERDUE_S
-        self.starvation = StarvationTracker(patience)
 
-    def pop_silence(self) -> float:
-        """Returns the seconds without output if they merit a warning, and else 0.
+def poll(polls: Polls, context: Context) -> tuple[Polls, Diagnosis]:
+    """Returns the latest diagnosis, after polling the ranks if that is due.
 
-        The next warning takes twice as long, since the program may rarely log.
-        """
-        silence = self._last.time - self._last_output if self._reports else 0.0
-        if silence < self._warn_after:
-            return 0.0
-        self._warn_after = 2 * silence
-        return silence
+    The hang timeout counts the seconds without output, transfers or a change of stack.
+    """
+    now = context.now
+    config = context.settings.detect
+    states = context.ranks.states.values()
+    # Once a rank has left, the others may take any time for their last work.
+    if not states or any("phase" in state or has_left(state) for state in states):
+        return polls, HEALTHY
+    if now < polls.next_at:
+        return polls, polls.diagnosis
+    first_at = min(polls.first_at, now)
+    interval = max(now - first_at, FIRST_POLL_INTERVAL_S)
+    interval = min(interval, POLL_INTERVAL_S, config.uninstrumented_timeout / 4)
+    last = polls = polls._replace(first_at=first_at, next_at=now + interval)
+    reports = context.read_stats()
+    if sorted(reports) != list(range(len(states))):
+        return polls, polls.diagnosis  # a host is late; the next interval covers this
+    polls = polls._replace(last_at=now, reports=reports)
+    if not last.reports:
+        return polls._replace(output_at=now), HEALTHY
 
-    def poll(self, now: float) -> Diagnosis:
-        """Returns the latest diagnosis, after polling the ranks if that is due."""
-        rows = self._roster.rank_states.values()
-        # Once a rank has left, the others may take any time for their last work.
-        if not rows or any("phase" in row or has_left(row) for row in rows):
-            return HEALTHY
-        if now < self._next_poll:
-            return self._diagnosis
-        self._first_poll = min(self._first_poll, now)
-        interval = max(now - self._first_poll, FIRST_POLL_INTERVAL_S)
-        self._next_poll = now + min(interval, POLL_INTERVAL_S, self._limit / 4)
-        reports = self._roster.collect_diagnostics(0.0)
-        if sorted(reports) != list(range(len(rows))):
-            return self._diagnosis  # a host is late; the next interval covers this one
+    samples = _get_sample(last), _get_sample(polls)
+    if Rates(*counter_rates(*samples)).output.any():
+        polls = polls._replace(output_at=now, locations={})
+    elif any(
+        has_transferred(last.reports[rank], report, now - last.last_at)
+        for rank, report in reports.items()
+    ):
+        polls = polls._replace(locations={})
+    starvation, slowdown = update_starvation(
+        polls.starvation, *samples, config.slow_unreported
+    )
+    polls, hang = _find_hang(polls, context)
+    diagnosis = slowdown if hang is HEALTHY else hang
+    return polls._replace(starvation=starvation, diagnosis=diagnosis), diagnosis
 
-        before = self._last
-        self._last = StatsSample(now, {rank: x.stats for rank, x in reports.items()})
-        is_first = not before.stats
-        if is_first or Rates(*counter_rates(before, self._last)).output.any():
-            self._last_output = now
-            self._locations = {}
-        elif any(
-            has_transferred(self._reports[rank], report, now - before.time)
-            for rank, report in reports.items()
-        ):
-            self._locations = {}
-        self._reports = reports
-        if is_first:
-            return HEALTHY
-        starvation = self.starvation.update(before, self._last)
-        hang = self._find_hang(now)
-        self._diagnosis = starvation if hang is HEALTHY else hang
-        return self._diagnosis
 
-    def _find_hang(self, now: float) -> Diagnosis:
-        """Diagnoses a hang from the ranks' stacks; HEALTHY if there is none.
+def _get_sample(polls: Polls) -> StatsSample:
+    return StatsSample(polls.last_at, {r: x.stats for r, x in polls.reports.items()})
 
-        Reading stacks is slow, so it begins only after half of the timeout has passed
-        without output. The stacks must then stay unchanged for the other half.
-        """
-        stats = self._last.stats
-        half = self._limit / 2
-        can_hang = len(stats) > 1 or self._ends_standstill
-        is_silent = now - self._last_output >= half
-        if can_hang and is_silent and now >= self._next_stack_dump:
-            self._next_stack_dump = now + self._limit / 20
-            reports = self._roster.collect_diagnostics(
-                STACK_DUMP_TIMEOUT_S, native=False
-            )
-            self._locations = update_locations(self._locations, reports, now)
-        if self._locations.keys() != stats.keys():
-            return HEALTHY
-        hang = detect_hang(self._locations, stats, now, half)
-        if hang is HEALTHY and self._ends_standstill:
-            return detect_standstill(self._locations, stats, now, half)
-        return hang
+
+def _find_hang(polls: Polls, context: Context) -> tuple[Polls, Diagnosis]:
+    """Diagnoses a hang from the ranks' stacks; HEALTHY if there is none.
+
+    Reading stacks is slow, so it begins only after half of the timeout has passed
+    without output. The stacks must then stay unchanged for the other half.
+    """
+    now = context.now
+    limit = context.settings.detect.uninstrumented_timeout
+    is_set = not is_auto(context.settings.detect, "uninstrumented_timeout")
+    stats = _get_sample(polls).stats
+    is_silent = now - polls.output_at >= limit / 2
+    if (len(stats) > 1 or is_set) and is_silent and now >= polls.next_stacks_at:
+        locations = update_locations(polls.locations, context.read_stacks(), now)
+        polls = polls._replace(locations=locations, next_stacks_at=now + limit / 20)
+    if polls.locations.keys() != stats.keys():
+        return polls, HEALTHY
+    hang = detect_hang(polls.locations, stats, now, limit / 2)
+    if hang is HEALTHY and is_set:
+        hang = detect_standstill(polls.locations, stats, now, limit / 2)
+    return polls, hang

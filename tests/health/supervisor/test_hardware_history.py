@@ -4,6 +4,7 @@ import itertools
 
 import pytest
 
+from jaxlab._legacy.supervisor import HardwareHistory
 from jaxlab.health.hardware.events import HardwareEvent
 from jaxlab.health.protocol import parse_hello
 from jaxlab.health.steer import (
@@ -18,7 +19,6 @@ from jaxlab.health.steer import (
 from jaxlab.health.supervisor.hardware_history import (
     CORRELATION_WINDOW_S,
     RELOG_AFTER_S,
-    HardwareHistory,
     HostEvent,
     parse_host_events,
 )

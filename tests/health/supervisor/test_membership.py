@@ -5,9 +5,8 @@ import math
 import numpy as np
 import pytest
 
-from jaxlab.health.steer import Job, Slot
+from jaxlab.health.steer import Slot
 from jaxlab.health.supervisor.membership import HOST_TIMEOUT_S, Roster
-from jaxlab.health.supervisor.readmission import SlotTester
 from jaxlab.health.supervisor.reporting.event_log import EventLog
 from jaxlab.system.channel import Channel, Message
 
@@ -68,35 +67,6 @@ def test_late_report_of_a_killed_generation_is_ignored(tmp_path):
         codes += roster.exit_codes()
     event_log.close()
     assert codes == [-9, None]
-
-
-class RecordingAgent(SlowAgent):
-    """The connection to an agent that records which slots it is asked to test."""
-
-    def __init__(self):
-        super().__init__(delay=0.0)
-        self.inbox = [Message(b"a", "hello", HELLO | {"slots": 3})]
-        self.tested = []
-
-    def send(self, kind, body, to=b""):
-        if kind == "test":
-            self.tested.append(body["index"])
-        return super().send(kind, body, to)
-
-
-def test_evicted_slot_is_not_tested_while_its_hardware_is_broken(tmp_path):
-    agent = RecordingAgent()
-    event_log = EventLog(tmp_path, None, print)
-    roster = Roster(agent, event_log, clock=lambda: agent.now)
-    roster.receive(0.0)
-    member, broken, other = (Slot("a", index) for index in range(3))
-    roster.start(0, [member], ["true"])
-    job = Job((member,), evicted=((broken, 0.0), (other, 0.0)))
-    tester = SlotTester(roster, event_log, interval=10.0)
-    tester.poll(job, {broken}, now=20.0, step=0)
-    tester.poll(job, set(), now=21.0, step=0)
-    event_log.close()
-    assert agent.tested == [other.index, broken.index]
 
 
 class ProbingAgents(Channel):

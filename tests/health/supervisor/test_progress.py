@@ -6,9 +6,9 @@ import pytest
 
 from jaxlab.health import retries
 from jaxlab.health.measurement import status_file
-from jaxlab.health.supervisor.accounting import StepAccount
+from jaxlab.health.supervisor.accounting import describe_attempt
 from jaxlab.health.supervisor.exits import has_failed_at_end
-from jaxlab.health.supervisor.membership import Roster
+from jaxlab.health.supervisor.observation import Ranks
 from jaxlab.health.supervisor.progress import (
     MAX_UNSAVED_S,
     PrintedCounters,
@@ -17,9 +17,7 @@ from jaxlab.health.supervisor.progress import (
     renumber_samples,
     update_counters,
 )
-from jaxlab.health.supervisor.reporting.event_log import EventLog
 from jaxlab.health.types import Phase, RankSample
-from jaxlab.system.channel import Channel
 
 
 def renumber(count, steps):
@@ -99,9 +97,6 @@ def test_has_failed_at_end(states, expected):
 
 def is_given_up(monitor, prints, stores, resumes, is_error):
     """Fails a program nine times after 30 steps, as the agents would report that."""
-    event_log = EventLog.__new__(EventLog)  # neither it nor the channel is used
-    roster = Roster(Channel.__new__(Channel), event_log)
-    account = StepAccount(roster, event_log, 0.0)
     history = retries.Retries()
     for number in range(1, 10):
         step = 30 * number if resumes else 30
@@ -109,10 +104,13 @@ def is_given_up(monitor, prints, stores, resumes, is_error):
         if monitor:
             state |= {"phase": 1, "step": step if monitor == "numbered" else 30}
             state["pauses"] = {"counts_from_zero": monitor != "numbered"}
-        roster.rank_states = {0: state}
-        roster.step_counts = {0: StepCount(29 if monitor else None)}
-        roster.printed_counters = PrintedCounters({}, {"step": step} if prints else {})
-        attempt = account.describe_attempt(5.0, (0,), is_error)
+        ranks = Ranks(
+            size=1,
+            states={0: state},
+            step_counts={0: StepCount(29 if monitor else None)},
+            printed=PrintedCounters({}, {"step": step} if prints else {}),
+        )
+        attempt = describe_attempt(ranks, bool(monitor), 5.0, (0,), is_error)
         history = retries.record_failure(history, attempt, 5.0 * number)
         if retries.find_reason_to_give_up(history, 3):
             return True

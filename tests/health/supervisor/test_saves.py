@@ -1,6 +1,5 @@
 """Tests which work counts as a save, and when the supervisor waits for one."""
 
-import contextlib
 import os
 import socket
 import subprocess
@@ -12,11 +11,9 @@ import pytest
 from jaxlab.health import protocol
 from jaxlab.health.supervisor.diagnostics import transfers
 from jaxlab.health.supervisor.diagnostics.worker_log import WorkerLog
-from jaxlab.health.supervisor.membership import Roster
 from jaxlab.health.supervisor.node import agent, saves
-from jaxlab.health.supervisor.reporting.event_log import EventLog
+from jaxlab.health.supervisor.observation import Ranks
 from jaxlab.health.types import Phase
-from jaxlab.system.channel import Channel
 from tests.support.waiting import wait_until
 
 SAVES = "file = open('weights', 'wb'); file.write(bytes(2**20))"
@@ -131,11 +128,9 @@ def test_bytes_to_a_fixed_port_are_an_upload(tmp_path, monkeypatch):
         ([DECLARED, KILLED], False, False),
     ],
 )
-def test_only_a_live_save_is_awaited(ranks, delays_stop, delays_restart, tmp_path):
+def test_only_a_live_save_is_awaited(ranks, delays_stop, delays_restart):
     entry = {"pid": 7, "code": None, "stopped": False}
     state, _ = protocol.parse_worker_report(entry, 100.0)
-    with contextlib.closing(EventLog(tmp_path, None, print)) as event_log:
-        roster = Roster(Channel.__new__(Channel), event_log, clock=lambda: 100.0)
-    roster.rank_states = {rank: state | x for rank, x in enumerate(ranks)}
-    assert roster.is_saving(is_stopping=True) == delays_stop
-    assert roster.is_saving(is_stopping=False) == delays_restart
+    job = Ranks(states={rank: state | x for rank, x in enumerate(ranks)})
+    assert job.is_saving(100.0, is_stopping=True) == delays_stop
+    assert job.is_saving(100.0, is_stopping=False) == delays_restart

@@ -9,8 +9,11 @@ import sys
 import numpy as np
 import pytest
 
+from jaxlab._legacy.supervisor import UninstrumentedDetector
 from jaxlab.health import steer
 from jaxlab.health.steer import Job, Slot
+from jaxlab.health.supervisor import actions, uninstrumented
+from jaxlab.health.supervisor.context import Context, Settings
 from jaxlab.health.supervisor.diagnostics import stack_report, stacks
 from jaxlab.health.supervisor.diagnostics.process_stats import (
     ProcessStats,
@@ -19,16 +22,18 @@ from jaxlab.health.supervisor.diagnostics.process_stats import (
 from jaxlab.health.supervisor.diagnostics.stack_report import RankDiagnostics
 from jaxlab.health.supervisor.diagnostics.stacks import Frame, Process, Thread
 from jaxlab.health.supervisor.diagnostics.transfers import Transfers
+from jaxlab.health.supervisor.observation import Observation, Ranks
 from jaxlab.health.supervisor.uninstrumented import (
-    StarvationTracker,
+    Starvation,
     StatsSample,
-    UninstrumentedDetector,
     cpu_share,
     detect_hang,
     detect_starvation,
     update_locations,
+    update_starvation,
 )
-from jaxlab.health.types import Diagnosis, Kind
+from jaxlab.health.types import DetectConfig, Diagnosis, Kind
+from jaxlab.system.auto import auto
 from tests.support.waiting import FOREVER_S, wait_until
 
 
@@ -62,7 +67,7 @@ def test_cpu_share_is_relative_to_runnable_time():
 
 def track_starvation(*periods):
     """Simulates periods of (seconds, counter rates); returns ranks and slowdown."""
-    tracker, counters = StarvationTracker(60.0), np.zeros((len(periods[0][1]), 3))
+    state, counters = Starvation(), np.zeros((len(periods[0][1]), 3))
     sample = StatsSample(0.0, dict.fromkeys(range(len(counters)), ProcessStats()))
     for seconds, rates in periods:
         for _ in range(seconds // 10):
@@ -72,8 +77,8 @@ def track_starvation(*periods):
                 sample,
                 StatsSample(sample.time + 10, dict(enumerate(stats))),
             )
-            result = tracker.update(before, sample)
-    return result.ranks, tracker.slowdown
+            state, result = update_starvation(state, before, sample, 60.0)
+    return result.ranks, state.slowdown
 
 
 LOGGING, SILENT = (1.0, 0.0, 100), (1.0, 0.0, 0)
@@ -210,17 +215,24 @@ def test_stacks_are_dumped_only_after_long_silence():
     assert detector.poll(first + 10.0).kind == Kind.HEALTHY
 
 
+def poll(polls, now, reports, timeout=900.0):
+    """Polls running ranks, whose agents answer any request with `reports`."""
+    ranks = Ranks(states={rank: {"code": None} for rank in reports})
+    replies = dict.fromkeys([actions.ReadStats(), actions.ReadStacks()], reports)
+    settings = Settings(detect=DetectConfig(uninstrumented_timeout=timeout))
+    context = Context(Observation(float(now), ranks, replies=replies), settings)
+    return uninstrumented.poll(polls, context)
+
+
 def test_rank_that_downloads_is_not_hung_but_the_silence_is_reported():
-    roster = FakeRoster()
-    detector = UninstrumentedDetector(roster, 900.0)
+    polls = uninstrumented.Polls()
     warned_at = []
     for now in range(0, 2000, 10):
-        roster.reports = {
-            0: IN_JAX,
-            1: LOADS._replace(transfers=Transfers(10**5 * now)),
-        }
-        assert detector.poll(float(now)).kind == Kind.HEALTHY
-        warned_at += [now] * bool(detector.pop_silence())
+        reports = {0: IN_JAX, 1: LOADS._replace(transfers=Transfers(10**5 * now))}
+        polls, diagnosis = poll(polls, now, reports)
+        assert diagnosis.kind == Kind.HEALTHY
+        polls, silence = uninstrumented.pop_silence(polls)
+        warned_at += [now] * bool(silence)
     assert warned_at == [270, 540, 1080]
 
 
@@ -232,14 +244,14 @@ def test_rank_that_downloads_is_not_hung_but_the_silence_is_reported():
 def test_idle_job_hangs_as_a_whole_only_by_the_users_timeout(
     ranks, is_set, cores, is_hung
 ):
-    roster = FakeRoster()
-    roster.rank_states = {rank: {"code": None} for rank in range(ranks)}
-    detector = UninstrumentedDetector(roster, 20.0, ends_standstill=is_set)
+    polls = uninstrumented.Polls()
+    timeout = 20.0 if is_set else auto(20.0)
     hung_at = []
     for now in range(60):
         report = make_diagnostics(("load", "/me/a.py"), ran=float(cores * now))
-        roster.reports = dict.fromkeys(range(ranks), report)
-        if detector.poll(float(now)).kind == Kind.NONCOMM_HANG:
+        reports = dict.fromkeys(range(ranks), report)
+        polls, diagnosis = poll(polls, now, reports, timeout)
+        if diagnosis.kind == Kind.NONCOMM_HANG:
             hung_at.append(now)
     assert 20 <= hung_at[0] <= 25 if is_hung else not hung_at
 

@@ -12,7 +12,7 @@ import threading
 import pytest
 
 from jaxlab.health import protocol
-from jaxlab.health.supervisor import root_cause
+from jaxlab.health.supervisor import dumps
 from jaxlab.health.supervisor.node import agent
 from jaxlab.health.supervisor.reporting.terminal import open_terminal, share_terminal
 from jaxlab.system import process_tree
@@ -150,7 +150,7 @@ def test_watch_mode_never_restarts_and_returns_the_jobs_exit_code(supervised, tm
     os.kill(pid, signal.SIGSTOP)
     wait_until(lambda: "FROZEN rank 1" in log.read_text())
     os.kill(pid, signal.SIGCONT)
-    now = root_cause.request_dump(tmp_path / "health", TIMEOUT_S)
+    now = dumps.request_dump(tmp_path / "health", TIMEOUT_S)
     assert "ranks 0-1: work (train.py:4)" in now
     (tmp_path / "enough").touch()
     assert process.wait(TIMEOUT_S) == 3

@@ -3,9 +3,9 @@
 import numpy as np
 import pytest
 
+from jaxlab._legacy.supervisor import DebuggerTracker
 from jaxlab.health.detectors.baseline import init_baseline
 from jaxlab.health.detectors.hang import detect_stall
-from jaxlab.health.supervisor.debugger import DebuggerTracker
 from jaxlab.health.supervisor.diagnostics import stack_report
 from jaxlab.health.supervisor.diagnostics.log_errors import (
     LogTail,

@@ -1,25 +1,11 @@
-"""Graceful stops and preemptions, which lose at most one step.
+"""The class that executed stop requests; `supervisor.restarts` has the stages."""
 
-A signal to the supervisor terminates the job, and is passed on to the workers. If only
-a host (drained or preempted) or a single worker is asked to stop, all workers receive
-SIGTERM, and the job restarts afterwards. They get a grace period to checkpoint, and are
-then killed. Neither a stop nor a restart kills a save that is still writing, for up to
-`CHECKPOINT_GRACE_S`.
-"""
-
-from collections.abc import Callable
 from typing import NamedTuple
 
 from jaxlab.health.protocol import CHECKPOINT_GRACE_S
-from jaxlab.health.steer import Action
 from jaxlab.health.supervisor.membership import Roster
 from jaxlab.health.supervisor.reporting.event_log import EventLog
 from jaxlab.health.types import format_list
-
-EXIT_STOPPED = 130
-"""The supervisor's exit code if the job was stopped before it completed."""
-QUIET_WAIT_S = 3.0
-"""Seconds for which a restart waits for a save before it logs that."""
 
 
 class StopRequest(NamedTuple):
@@ -32,8 +18,6 @@ class StopRequest(NamedTuple):
     deadline: float
     """When the remaining workers are killed."""
     exited: bool = False
-    action: Action | None = None
-    """The restart for which the supervisor itself has stopped the job."""
     is_extended: bool = False
     """Whether a save has kept the workers alive past the deadline."""
 
@@ -66,16 +50,6 @@ class GracefulStop:
             raise KeyboardInterrupt
         self._signal = signal
 
-    def pause(self, seconds: float, publish_status: Callable[[], object]) -> bool:
-        """Waits while no worker runs; returns whether the job is to terminate."""
-
-        def is_requested() -> bool:
-            publish_status()
-            return bool(self._signal)
-
-        self._roster.receive_until(is_requested, seconds)
-        return bool(self._signal)
-
     def begin(self, request: StopRequest, step: int) -> None:
         """Asks the workers to save and exit."""
         self._request = request
@@ -95,7 +69,7 @@ class GracefulStop:
         request = self._request
         if request is None or request.exited:
             return request
-        if not self._roster.all_exited() and now < self._kill_time(request):
+        if not self._roster.ranks.all_exited() and now < self._kill_time(request, now):
             if now >= request.deadline and not request.is_extended:
                 self._report_extension(request, step)
             return self._request
@@ -108,30 +82,14 @@ class GracefulStop:
     def _report_extension(self, request: StopRequest, step: int) -> None:
         self._request = request._replace(is_extended=True)
         text = f"the job is still saving, and gets up to {CHECKPOINT_GRACE_S:g} s more"
-        text += "; a second signal kills it" * request.final
+        if request.final:
+            text += "; a second signal kills it"
         self._event_log.record("waiting", step, text)
 
-    def _kill_time(self, request: StopRequest) -> float:
+    def _kill_time(self, request: StopRequest, now: float) -> float:
         """Returns when to kill the workers; later while a checkpoint is in progress."""
-        is_saving = self._roster.is_saving(is_stopping=True)
+        is_saving = self._roster.ranks.is_saving(now, is_stopping=True)
         return request.deadline + CHECKPOINT_GRACE_S * is_saving
-
-    def wait_for_saves(self, publish_status: Callable[[], object]) -> None:
-        """Waits until the ranks of a job that has a fault are no longer saving."""
-
-        def has_saved() -> bool:
-            publish_status()
-            return not self._roster.is_saving(is_stopping=False)
-
-        if self._request is not None:  # a stop has waited already
-            return
-        self._roster.receive_until(has_saved, QUIET_WAIT_S)
-        if not has_saved():
-            text = (
-                f"a rank may still be saving, and gets up to {CHECKPOINT_GRACE_S:g} s"
-            )
-            self._event_log.record("waiting", text=text)
-            self._roster.receive_until(has_saved, CHECKPOINT_GRACE_S)
 
     def _new_request(self, now: float) -> StopRequest | None:
         deadline = now + self._grace
