@@ -8,19 +8,26 @@ average, a fault hits a random rank. All arms meet the same faults at the same s
 
 - `loop` restarts in place when a rank exits, or when its watchdog has seen no step for
   a tenth longer than the healthy job's longest silence, which is its start-up.
-- `defaults` is the real supervisor with its default options, on a controlled clock.
+- `loop with spare` is also told which host is slow, and replaces it by the spare at its
+  next restart. That is an upper bound, since something has to name that host.
+- `defaults` is the supervisor's own `decide` with its default options.
 - `timeout` is the supervisor with the loop's watchdog as its `--timeout`.
 
 A kill or hang passes with a restart. A slow host or link makes a step 1.5 times as long
 and is never repaired. `mix` draws the faults with the weights of `cluster_goodput`. The
-scenarios `slow host` and `slow link` have only one fault, after five minutes. With
-fewer processes, a step takes longer in proportion.
+scenarios `one hang`, `slow host` and `slow link` have only one fault, after five
+minutes. With fewer processes, a step takes longer in proportion.
 
 Goodput is the time of the job without faults divided by its time with them.
+
+A `healthy` job has no fault, but three long steps, in which one rank waits without any
+sign of progress. Their extra time is log-normal with a median of 4 s, and 1 % exceed a
+minute. The arm `impatient` is the supervisor, told that the job has hung before.
 """
 
 import dataclasses
 import functools
+import math
 import random
 from collections.abc import Sequence
 from statistics import fmean
@@ -29,8 +36,17 @@ from typing import Any, NamedTuple
 from benchmarks.common.report import print_report
 from benchmarks.common.results import Results
 from benchmarks.health.cluster_goodput import MIX, SLOWDOWN
-from benchmarks.health.support.simulated import Cluster, Fault, Program, supervise
+from benchmarks.health.support.simulated import (
+    Cluster,
+    Fault,
+    Program,
+    run_decisions,
+    supervise,
+)
 from jaxlab.cli import run_main
+from jaxlab.health.supervisor.context import Settings
+from jaxlab.health.supervisor.detection import Memory
+from jaxlab.health.supervisor.standstill import Experience
 from jaxlab.system.flags import parse_options
 
 NUM_FAULTS = 20
@@ -43,11 +59,14 @@ STEPS_PER_TICK = 8
 SCENARIOS = {
     "kills": {"crash": 1.0},
     "hangs": {"hang": 1.0},
+    "one hang": {"hang": 1.0},
     "slow host": {"slow": 1.0},
     "slow link": {"link": 1.0},
     "mix": MIX,
 }
 LASTING = "slow", "link"
+SINGLE = "one hang", "slow host", "slow link"
+LONG_STEPS = 3
 
 
 @dataclasses.dataclass(frozen=True)
@@ -56,6 +75,8 @@ class Options:
 
     jobs: int = 20
     """number of jobs in each scenario"""
+    healthy_jobs: int = 300
+    """number of jobs without a fault"""
     first: int = 1000
     """the first job's seed; the rules were developed on lower ones"""
     out: str = ""
@@ -95,8 +116,9 @@ class Lifetime(Cluster):
         if self.now < self._began:  # in start-up
             return max(self._began - self.now, POLL_S)
         ahead = [f.step - self._step for f in self.faults if f.kind not in LASTING]
+        ahead = [steps for steps in ahead if steps >= 0]  # a long step has ended
         steps = min(STEPS_PER_TICK, self.program.steps - self._step, *ahead)
-        is_new = self._step == self._first_step
+        is_new = self._step <= self._first_step + 1  # else the start-up seems longer
         if is_new or self._is_stopping or steps <= 1:
             return POLL_S
         return (steps - 1) * step_time
@@ -127,7 +149,7 @@ def draw_job(
         sizes=tuple(range(1, ranks)),
     )
     weights = SCENARIOS[scenario]
-    count = 1 if set(weights) <= set(LASTING) else NUM_FAULTS
+    count = 1 if scenario in SINGLE else NUM_FAULTS
     events = []
     for number, kind in enumerate(
         rng.choices([*weights], [*weights.values()], k=count)
@@ -142,7 +164,7 @@ def compute_watchdog(program: Program) -> float:
     return WATCHDOG_MARGIN * (program.startup + SLOWDOWN * program.step_time)
 
 
-def run_loop(program: Program, events: Sequence[Event]) -> float:
+def run_loop(program: Program, events: Sequence[Event], spares: int = 0) -> float:
     """Returns the seconds that a job takes in a restart loop with a watchdog."""
     pending = {event.step: event for event in events}
     slow = {kind: [0.0] * program.ranks for kind in LASTING}
@@ -156,6 +178,10 @@ def run_loop(program: Program, events: Sequence[Event]) -> float:
             seconds += compute_watchdog(program) if kind == "hang" else 0.0
             seconds += program.startup
             step -= (step - 1) % program.checkpoint_every
+            faulty = [(x, r) for x in slow.values() for r, y in enumerate(x) if y]
+            for delays, rank in faulty[: min(spares, 1)]:
+                delays[rank] = 0.0
+                spares -= 1
             continue
         seconds += program.step_time * (1 + max(slow["slow"]) + max(slow["link"]))
         step += 1
@@ -178,9 +204,33 @@ def measure_job(seed: int, scenario: str) -> dict[str, float]:
     jobs = {x: run_supervised(program, events, x) for x in ("defaults", "timeout")}
     row = {arm: healthy / job.now for arm, job in jobs.items()}
     row["loop"] = healthy / run_loop(program, events)
+    row["loop with spare"] = healthy / run_loop(program, events, spares=1)
     row["evictions"] = sum(
         len(x["without"]) for x in jobs["defaults"].select("restart")
     )
+    return row
+
+
+def measure_healthy_job(seed: int) -> dict[str, bool]:
+    """Returns whether each arm restarts a job with long steps, or gives it up."""
+    program, _ = draw_job(seed, "kills")
+    program = dataclasses.replace(program, steps=program.steps // 7)
+    rng = random.Random(f"stalls {seed}")
+    stalls = [
+        Fault(
+            "stall", step, rng.lognormvariate(math.log(4), 1.16), host=rng.choice("ab")
+        )
+        for step in rng.sample(range(2, program.steps), LONG_STEPS)
+    ]
+    longest = max(stall.seconds for stall in stalls) + program.step_time
+    row = {"loop": longest > compute_watchdog(program), "given up": False}
+    arms = {"defaults": Experience(), "impatient": Experience(ended_at_step=0)}
+    for arm, experience in arms.items():
+        job = Lifetime(program, [])
+        job.faults = list(stalls)
+        *_, last = run_decisions(job, Settings(), Memory({}, experience=experience))
+        row[arm] = last.job.generation > 0
+        row["given up"] |= job.events[-1]["event"] != "done"
     return row
 
 
@@ -204,6 +254,13 @@ def main(arguments: list[str]) -> None:
             measure = functools.partial(measure_job, seed, scenario)
             rows.append(results.get((scenario, seed), measure))
         report[scenario] = summarize(rows)
+    seeds = range(options.first, options.first + options.healthy_jobs)
+    rows = [
+        results.get(("healthy", seed), functools.partial(measure_healthy_job, seed))
+        for seed in seeds
+    ]
+    restarted = {arm: sum(row[arm] for row in rows) for arm in rows[0]}
+    report["healthy"] = {"jobs": len(rows)} | restarted
     print_report(report)
 
 

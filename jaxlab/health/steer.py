@@ -11,7 +11,8 @@ repaired and diagnoses can be wrong. `retries` has the rule for giving up.
 
 A restart has a cost, and most stalls end by themselves. So live ranks are killed only
 once their fault has cost more than a restart would (the ski-rental rule). Unless the
-program declares checkpoints, the fault must also have lasted `evict_after`.
+program declares checkpoints, the fault must also have lasted `evict_after`. A job that
+has hung before does not wait that long; see `supervisor.standstill`.
 
 A crash or hang restarts the job in place. A slot is evicted only for a fault that a
 restart does not cure: a slowdown, a dead link, corruption, or a failure that repeats.
@@ -598,12 +599,14 @@ def _slots_to_readmit(
     The program may need a fixed number of processes, which only an attempt reveals. So
     the slots that the last restart evicted are returned if the job crashes within
     `RESIZE_CRASH_WINDOW_S` of that restart, and is still at the same `step`. The result
-    is () if `config.sizes` lists the usable process counts.
+    is () if `config.sizes` lists the usable process counts, or if a lost host explains
+    the crash.
     """
     if config.sizes or not job.restarts or job.restarts[-1][1] != step:
         return ()
     last = job.restarts[-1][0]
-    if now - last >= RESIZE_CRASH_WINDOW_S:
+    has_lost_host = any(slot.host in job.absent for slot in job.members)
+    if now - last >= RESIZE_CRASH_WINDOW_S or has_lost_host:
         return ()
     return tuple(s for s, at in job.evicted if at == last and s.host not in job.absent)
 

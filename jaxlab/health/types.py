@@ -183,7 +183,7 @@ class DetectConfig(AutoFields):
 
     stall_min: float = 1.5
     """minimum hang timeout: seconds without progress that a step may always take"""
-    stall_factor: float = 12.0
+    stall_factor: float = auto_field(12.0)
     """hang timeout as a multiple of the median step time"""
     stall_alone: float = 4.0
     """multiplier of a timeout while no rank is known to be waiting for another"""

@@ -9,7 +9,7 @@ import math
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from benchmarks.health.support.simulated import Agents
+from benchmarks.health.support.simulated import Hosts
 from jaxlab.health.measurement.pause_file import NUM_LENGTHS
 from jaxlab.health.types import Phase
 
@@ -97,7 +97,7 @@ class Script:
     """A stage at which the first generation crashes; the hang is then in the second."""
 
 
-class PhasedCluster(Agents):
+class PhasedCluster(Hosts):
     """Runs a script."""
 
     def __init__(self, script: Script) -> None:
@@ -166,12 +166,12 @@ class PhasedCluster(Agents):
     @property
     def _hang(self) -> Hang | None:
         hang = self.script.hang
-        is_due = self.restarts == (self.script.crash_at is not None)
+        is_due = self.generation == (self.script.crash_at is not None)
         return hang if hang and is_due and hang.stage == self._index else None
 
     @property
     def _exit_code(self) -> int | None:
-        if self.restarts == 0 and self._index == self.script.crash_at:
+        if self.generation == 0 and self._index == self.script.crash_at:
             return -9
         return 0 if self._index == len(self.script.stages) else None
 

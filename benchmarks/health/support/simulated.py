@@ -1,28 +1,28 @@
-"""The real supervisor with simulated agents and ranks, on a controlled clock."""
+"""Simulated hosts and ranks, which execute the actions of the supervisor's `decide`."""
 
 import abc
-import contextlib
 import dataclasses
 import math
-import tempfile
-from collections.abc import Mapping, Sequence
-from pathlib import Path
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from jaxlab.health.protocol import encode_delays
-from jaxlab.health.steer import SteerConfig
-from jaxlab.health.supervisor.launcher import JOB_FILE
-from jaxlab.health.supervisor.membership import Roster
-from jaxlab.health.supervisor.phases.history import HISTORY_FILE
-from jaxlab.health.supervisor.reporting.event_log import EventLog
-from jaxlab.health.supervisor.supervisor import Supervisor
+from jaxlab.health import steer
+from jaxlab.health.steer import Job, Slot, SteerConfig
+from jaxlab.health.supervisor import actions, observation
+from jaxlab.health.supervisor.context import Settings
+from jaxlab.health.supervisor.decisions import decide, needs_no_reports
+from jaxlab.health.supervisor.detection import Memory
+from jaxlab.health.supervisor.diagnostics.stack_report import parse_response
+from jaxlab.health.supervisor.observation import Observation, Ranks
+from jaxlab.health.supervisor.state import Finished, State, init_state
 from jaxlab.health.types import DetectConfig, Phase
-from jaxlab.system.channel import Channel, Message
 
 VICTIM, PEER = "a", "b"
 """The default host of a fault, and the other end of a faulty link."""
+LINK_S = 1e-3
+"""The delay of a healthy link."""
 
 
 class Fault(NamedTuple):
@@ -60,8 +60,8 @@ class Program:
     """The process counts with which it can run, besides `ranks`."""
 
 
-class Agents(Channel, abc.ABC):
-    """Answers the supervisor as the agents of a job's hosts and one spare would."""
+class Hosts(abc.ABC):
+    """A job's hosts and one spare, with a slot each, on a clock of their own."""
 
     def __init__(self, ranks: int) -> None:
         """The job starts when the supervisor requests it."""
@@ -69,14 +69,10 @@ class Agents(Channel, abc.ABC):
         self.hosts = "abcdefgh"[: ranks + 1]
         self.now = 0.0
         self.generation = 0
-        self.first_generation: int | None = None
-        """That of this run, which continues the numbers of an earlier one."""
         self.events: list[Mapping[str, Any]] = []
         self.members: dict[str, int] = {}
-        self._inbox: list[Message] = []
-        for host in self.hosts:
-            hello = dict(instance="", slots=1, probe=1, port=2, running=[])
-            self._reply(host, "hello", host=host, address=host, **hello)
+        self._ranks = Ranks()
+        self._news = Observation(0.0, self._ranks)
 
     @abc.abstractmethod
     def start(self) -> None:
@@ -94,60 +90,82 @@ class Agents(Channel, abc.ABC):
     def link_delay(self, source: str, target: str) -> float:
         """Returns the seconds that a fault adds to a link."""
 
-    @property
-    def restarts(self) -> int:
-        """The number of restarts in this run."""
-        return self.generation - (self.first_generation or 0)
+    def test_slot(self, host: str) -> str:
+        """Returns why a host fails the test for readmission; "" if it passes."""
+        return ""
+
+    def signal(self) -> None:  # noqa: B027  (a program may ignore it)
+        """Asks the ranks to stop."""
+
+    def kill(self) -> None:
+        """Kills the ranks."""
+        self.members = {}
 
     def select(self, *names: str) -> list[Mapping[str, Any]]:
         """Returns the supervisor's events with these names."""
         return [event for event in self.events if event["event"] in names]
 
-    def send(self, kind: str, body: Any, to: bytes = b"") -> bool:
-        """Executes a command of the supervisor."""
-        host = to.decode()
-        if kind == "start":
-            for worker in body["workers"]:
-                self.members[host] = worker["rank"]
-            self.generation = body["generation"]
-            if self.first_generation is None:
-                self.first_generation = self.generation
-            self.start()
-        elif kind == "kill":
-            self.members = {}
-            self._reply(host, "killed", port=2)
-        elif kind == "probe":
-            delay = [p and 1e-3 + self.link_delay(host, p[0]) for p in body["peers"]]
-            cells = encode_delays(np.array(delay, float))
-            self._reply(host, "probed", id=body["id"], delay=cells)
-        elif kind == "tell" and host in self.members:
-            self._reply(host, "told", id=body["id"], **self.diagnose(host))
-        elif kind == "test":
-            self._reply(host, "tested", index=0, failure=self.test_slot(host))
-        return True
+    def run(self) -> None:
+        """Advances the clock to the next reports."""
+        entries: list[Any] = [
+            entry | {"rank": self.members[host], "pid": 1}
+            for host, entry in self.advance().items()
+        ]
+        self._ranks, samples = observation.add_reports(self._ranks, entries, self.now)
+        samples = observation.join_samples(self._news.samples, samples)
+        self._news = self._news._replace(samples=samples)
 
-    def test_slot(self, host: str) -> str:
-        """Returns why a host fails the test for readmission; "" if it passes."""
-        return ""
+    def observe(self) -> Observation:
+        """Returns the job's state, and the news since the last call."""
+        news = self._news._replace(now=self.now, ranks=self._ranks)
+        self._news = Observation(self.now, self._ranks)
+        return news
 
-    def receive(self, seconds: float, wake_fds: Sequence[int] = ()) -> list[Message]:
-        """Returns pending replies, or else advances the clock and reports."""
-        if not self._inbox:
-            workers = {host: [] for host in self.hosts}
-            for host, entry in self.advance().items():
-                rank = self.members[host]
-                entry |= {"rank": rank, "generation": self.generation, "pid": 1}
-                workers[host].append(entry)
-            for host, entries in workers.items():
-                self._reply(host, "report", workers=entries, facts=[])
-        messages, self._inbox = self._inbox, []
-        return messages
+    def execute(self, action: actions.Effect, step: int) -> None:
+        """Executes an action of the supervisor, whose job has reached `step`."""
+        match action:
+            case actions.Launch(job):
+                self._launch(job, step)
+            case actions.Signal():
+                self.signal()
+            case actions.Kill():
+                self.kill()
+            case actions.CheckSlot(slot):
+                results = {**self._news.slot_tests, slot: self.test_slot(slot.host)}
+                self._news = self._news._replace(slot_tests=results)
+            case actions.Record(event, text, fields):
+                self._record(event, step, text, **fields)
+            case actions.ReadStats() | actions.ReadStacks() | actions.ProbeLinks():
+                reply = self._fetch_reply(action)
+                self._news = self._news._replace(replies={action: reply})
 
-    def _reply(self, sender: str, kind: str, **body: Any) -> None:
-        self._inbox.append(Message(sender.encode(), kind, body))
+    def _record(self, event: str, step: int, text: str, **fields: Any) -> None:
+        row = {"time": self.now, "event": event, "step": step, "text": text}
+        self.events.append(row | fields)
+
+    def _launch(self, job: Job, step: int) -> None:
+        self.generation = job.generation
+        self.members = {slot.host: rank for rank, slot in enumerate(job.members)}
+        size = len(job.members)
+        self._ranks = observation.start_generation(self._ranks, size, self.now)
+        self._news = self._news._replace(samples={})
+        self._record("start", step, f"generation {job.generation}")
+        self.start()
+
+    def _fetch_reply(self, request: actions.Request) -> Any:
+        if isinstance(request, actions.ProbeLinks):
+            hosts = [slot.host for slot in request.slots] or list(self.members)
+            delay = np.array([[self.link_delay(a, b) for b in hosts] for a in hosts])
+            np.fill_diagonal(delay, math.nan)
+            return delay + LINK_S
+        until = self.now + getattr(request, "delay", 0.0)
+        while self.now < until:
+            self.run()
+        replies = [parse_response(self.diagnose(host)) for host in self.members]
+        return {rank: report for reply in replies for rank, report in reply.items()}
 
 
-class Cluster(Agents):
+class Cluster(Hosts):
     """Runs a program that has faults in its steps."""
 
     def __init__(self, program: Program, faults: Sequence[Fault]) -> None:
@@ -171,15 +189,16 @@ class Cluster(Agents):
         self._began, self._saved_at = self.now + self.program.startup, None
         self._is_stopping = self._has_exited = False
 
-    def send(self, kind: str, body: Any, to: bytes = b"") -> bool:
-        """Executes a command of the supervisor."""
-        if kind == "end":
-            self._is_stopping = self.program.handles_sigterm
-        elif kind == "kill":
-            once = "crash", "stop", "hang", "error"
-            ended = [f for f in self._active() if f.kind in once]
-            self.faults = [f for f in self.faults if f not in ended]
-        return super().send(kind, body, to)
+    def signal(self) -> None:
+        """Asks the ranks to stop."""
+        self._is_stopping = self.program.handles_sigterm
+
+    def kill(self) -> None:
+        """Kills the ranks, which ends the faults that happen once."""
+        once = "crash", "stop", "hang", "error"
+        ended = [f for f in self._active() if f.kind in once]
+        self.faults = [f for f in self.faults if f not in ended]
+        super().kill()
 
     def diagnose(self, host: str) -> dict[str, Any]:
         """Returns the stack and the counters of a host's rank."""
@@ -271,48 +290,42 @@ class Cluster(Agents):
         return entry
 
 
-class _EventsOnly(EventLog):
-    def write_json(self, name: str, contents: Mapping[str, Any]) -> None:
-        """Skips the status file, which would be written for every simulated second."""
-        if name in (HISTORY_FILE, JOB_FILE):
-            super().write_json(name, contents)
+def run_decisions(job: Hosts, settings: Settings, memory: Memory) -> Iterator[State]:
+    """Supervises a job to its end, and yields the state after each decision."""
+    settings = settings._replace(
+        steer=dataclasses.replace(settings.steer, sizes=job.sizes)
+    )
+    slots = tuple(Slot(host, 0) for host in job.hosts)
+    members = steer.next_members(Job(slots), (), job.now, settings.steer)
+    state = init_state(settings, Job(members, slots[len(members) :]), memory, job.now)
+    job.execute(actions.Launch(state.job, None), 0)
+    is_due = False
+    while not isinstance(state.stage, Finished):
+        if not is_due:
+            job.run()
+        before = state.stage
+        state, todo = decide(state, job.observe())
+        for action in todo:
+            job.execute(action, state.account.step)
+        is_due = needs_no_reports(before, state.stage, todo)
+        yield state
 
 
 def supervise(
-    *jobs: Agents,
+    *jobs: Hosts,
     detect: DetectConfig | None = None,
     recovery: SteerConfig | None = None,
     timeout: float = math.inf,
 ) -> None:
-    """Supervises runs of one command to their ends, in turn and in the same folder."""
-    with tempfile.TemporaryDirectory() as name:
-        for job in jobs:
-            _run_supervisor(job, Path(name), detect, recovery or SteerConfig(), timeout)
-
-
-def _run_supervisor(
-    job: Agents,
-    folder: Path,
-    detect: DetectConfig | None,
-    recovery: SteerConfig,
-    timeout: float,
-) -> None:
-    def clock() -> float:
-        return job.now
-
-    log = _EventsOnly(folder, None, lambda _: None, clock, job.events.append)
-    with contextlib.closing(log):
-        supervisor = Supervisor(
-            ["train"],
-            Roster(job, log, clock=clock),
-            folder,
-            log,
-            steer_config=dataclasses.replace(recovery, sizes=job.sizes),
-            detect_config=detect,
-            clock=clock,
-            timeout=timeout,
-        )
-        supervisor.run(dict.fromkeys(job.hosts, 1))
+    """Supervises runs of one command in turn; each knows the earlier ones' phases."""
+    settings = Settings(
+        recovery or SteerConfig(), detect or DetectConfig(), timeout=timeout
+    )
+    lengths = {}
+    for job in jobs:
+        for state in run_decisions(job, settings, Memory(lengths)):
+            if isinstance(state.stage, Finished):
+                lengths = state.detectors.phases.lengths
 
 
 def simulate(program: Program, *faults: Fault) -> Cluster:

@@ -147,7 +147,9 @@ def describe_attempt(
     # The monitor's numbers, if any, do not show how far the job is.
     printed = tuple(ranks.printed.latest.values())
     has_saved = any(x.get("has_saved") for x in (*pauses, *states))
-    if printed and is_program_error:  # it may save, but start over each time
+    # Visible steps decide, since a program may save and yet fail at the same step. An
+    # attempt can be killed between two rare lines of output, though.
+    if ranks.printed.has_moved or (printed and is_program_error):
         has_saved = False
     # An error repeats itself if its step does, or if the next start will be alike.
     has_written = any(state.get("has_written") for state in states)

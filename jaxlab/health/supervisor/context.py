@@ -68,9 +68,9 @@ class Context:
         """Returns the ranks' log tails and counters."""
         return self.get_reply(actions.ReadStats(delay)) or {}
 
-    def read_stacks(self) -> Reports:
+    def read_stacks(self, number: int = 0) -> Reports:
         """Returns the same, with their stacks."""
-        return self.get_reply(actions.ReadStacks()) or {}
+        return self.get_reply(actions.ReadStacks(number)) or {}
 
     def probe_links(self, slots: tuple[Slot, ...] = (), number: int = 0) -> np.ndarray:
         """Returns float64[n, n] seconds between hosts; see `Roster.probe_links`."""

@@ -16,6 +16,8 @@ A stage that needs stacks or link delays is interrupted by `Investigating`. A si
 the supervisor, and giving up, lead to `Finished` too.
 """
 
+from collections.abc import Sequence
+
 from jaxlab.health import steer
 from jaxlab.health.supervisor import accounting, hardware_history, restarts, running
 from jaxlab.health.supervisor.actions import Effect
@@ -26,6 +28,7 @@ from jaxlab.health.supervisor.state import (
     Investigating,
     Running,
     Saving,
+    Stage,
     State,
     Stopping,
     WaitingForHosts,
@@ -51,6 +54,18 @@ def decide(state: State, observation: Observation) -> tuple[State, list[Effect]]
     reply = observation.replies.get(stage.request)
     seen = stage.seen._replace(replies={**stage.seen.replies, stage.request: reply})
     return _try_decision(state._replace(stage=stage.interrupted), seen, observation.now)
+
+
+def needs_no_reports(before: Stage, after: Stage, todo: Sequence[Effect]) -> bool:
+    """Returns whether the next decision is due as soon as `todo` has been executed.
+
+    That is so after a request, and when a wait begins, since it may be over already.
+    """
+    if isinstance(after, Investigating):
+        return bool(todo)
+    if isinstance(before, Investigating):
+        before = before.interrupted
+    return not isinstance(after, Running | type(before))
 
 
 def _try_decision(

@@ -25,6 +25,12 @@ from jaxlab.health.supervisor.context import Context
 from jaxlab.health.supervisor.phases import tracker, undeclared
 from jaxlab.health.supervisor.phases.history import Lengths
 from jaxlab.health.supervisor.phases.stall import Hang
+from jaxlab.health.supervisor.standstill import (
+    STALL_KINDS,
+    Experience,
+    Standstill,
+    detect_standstill,
+)
 from jaxlab.health.types import (
     Baseline,
     DetectConfig,
@@ -40,7 +46,6 @@ from jaxlab.system.durations import format_seconds
 
 WINDOW_PERIOD_S = 0.4
 """Minimum seconds between two runs of the straggler test."""
-_STALL_KINDS = {Kind.FROZEN, Kind.NONCOMM_HANG, Kind.COMM_HANG}
 _UNKNOWN_STEP_S = 1.0
 _SMOOTHING_S = 5.0
 _STARVATION_PROBE_S = 2.0
@@ -56,6 +61,7 @@ class Memory(NamedTuple):
     """The phase whose hang last caused a restart, by the job's step at that time."""
     healthy_steps: tuple[tuple[int, float], ...] = ()
     """Each generation's number of processes and healthy step time, oldest first."""
+    experience: Experience = Experience()
 
 
 def expect_step_time(memory: Memory, n: int) -> float:
@@ -83,6 +89,7 @@ class Detectors(NamedTuple):
     memory: Memory
     phases: tracker.Phases
     watchdog: watchdog.Watchdog
+    standstill: Standstill
     profiles: profile_requests.Profiles
     baseline: Baseline
     stragglers: straggler.SlowState
@@ -131,6 +138,7 @@ def init_detectors(
         memory,
         tracker.Phases(memory.phase_lengths),
         watchdog.Watchdog(now),
+        Standstill(memory.experience),
         profile_requests.Profiles(memory.last_request_id),
         init_baseline(config),
         straggler.init_slow(n, config),
@@ -144,9 +152,13 @@ def export_memory(detectors: Detectors, job: Job, step: int) -> Memory:
     memory = detectors.memory._replace(
         phase_lengths=detectors.phases.lengths,
         last_request_id=detectors.profiles.last_id,
+        experience=detectors.standstill.experience,
     )
     if hang := detectors.phase_hang:
         memory = memory._replace(restarted_phase={step: hang.phase})
+    elif job.suspicion and job.suspicion.diagnosis.kind in STALL_KINDS:
+        experience = memory.experience._replace(ended_at_step=step)
+        memory = memory._replace(experience=experience)
     if not math.isnan(detectors.healthy_step):
         steps = *memory.healthy_steps, (len(job.members), detectors.healthy_step)
         memory = memory._replace(healthy_steps=steps)
@@ -195,6 +207,12 @@ def diagnose(
     detectors, verdict = _apply_timeouts(
         detectors, diagnosis, status, account.has_monitor, context
     )
+    standstill, hang = detect_standstill(
+        detectors.standstill, job, account, status, baseline, context
+    )
+    detectors = detectors._replace(standstill=standstill)
+    if hang is not None:
+        verdict = Verdict(hang, "final")
     has_cleared = suspected is not None and not has_slow_steps
     if verdict.diagnosis.kind != Kind.HEALTHY or has_cleared:
         return detectors, account, verdict
@@ -314,7 +332,7 @@ def _apply_timeouts(
     timer = watchdog.update_watchdog(
         detectors.watchdog, has_monitor, is_excused, context
     )
-    is_stall = diagnosis.kind in _STALL_KINDS
+    is_stall = diagnosis.kind in STALL_KINDS
     has_expired = context.now - timer.advanced_at >= settings.timeout
     if has_expired and diagnosis.kind != Kind.CORRUPT:
         if not is_stall:

@@ -305,6 +305,7 @@ class Roster:
                 "workers": specs,
                 "coordinator": coordinator if n > 1 and agent is first else None,
                 "standby": self._standby,
+                "hosts": [slot.host for slot in members],
             }
             self._channel.send("start", body, agent.sender)
 

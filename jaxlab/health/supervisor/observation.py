@@ -91,7 +91,8 @@ def start_generation(ranks: Ranks, size: int, now: float) -> Ranks:
     count = max(ranks.step_counts.values(), key=lambda c: c.total, default=StepCount())
     count = count._replace(epochs=0, is_restored=count.last is not None)
     step_counts = dict.fromkeys(range(size), count)
-    return Ranks(size, now, {}, step_counts, ranks.printed, ranks.output_length)
+    printed = ranks.printed._replace(has_moved=False)
+    return Ranks(size, now, {}, step_counts, printed, ranks.output_length)
 
 
 def add_reports(

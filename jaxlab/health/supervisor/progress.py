@@ -24,20 +24,24 @@ class PrintedCounters(NamedTuple):
     """Each name's first value. One that never changes is a setting, like max_steps."""
     latest: Mapping[str, int] = {}
     """The last value of each name that has changed."""
+    has_moved: bool = False
+    """Whether a value has changed in the current generation."""
 
 
 def update_counters(counters: PrintedCounters, output: str) -> PrintedCounters:
     """Adds the numbers in a piece of the output."""
     first = dict(counters.first)
     latest = dict(counters.latest)
+    has_moved = counters.has_moved
     for word, digits in _COUNTER.findall(output):
         name = word.lower()
         number = int(digits)
         if name not in first and len(first) < MAX_COUNTERS:
             first[name] = number
-        if name in latest or number != first.get(name, number):
+        if number != latest.get(name, first.get(name, number)):
             latest[name] = number
-    return PrintedCounters(first, latest)
+            has_moved = True
+    return PrintedCounters(first, latest, has_moved)
 
 
 class StepCount(NamedTuple):

@@ -14,7 +14,9 @@ from jaxlab.health.protocol import CHECKPOINT_GRACE_S
 from jaxlab.health.steer import Action, Job
 from jaxlab.health.supervisor import accounting
 from jaxlab.health.supervisor.actions import DrainOutput, Kill, Launch, Signal
-from jaxlab.health.supervisor.context import Context
+from jaxlab.health.supervisor.context import Context, Reports
+from jaxlab.health.supervisor.node.saves import MIN_BYTES
+from jaxlab.health.supervisor.phases.activity import is_blocked
 from jaxlab.health.supervisor.reporting.event_log import Downtime
 from jaxlab.health.supervisor.state import (
     EXIT_STOPPED,
@@ -149,10 +151,16 @@ def end_generation(state: State, then: Restart | Ending, context: Context) -> St
 
 
 def wait_for_saves(state: State, stage: Saving, context: Context) -> State:
-    """Kills the workers once no rank is saving."""
+    """Kills the workers once no rank is saving, or no save can finish any more."""
     now = context.now
-    if now < stage.deadline and context.ranks.is_saving(now, is_stopping=False):
-        if now - stage.since >= QUIET_WAIT_S and not stage.is_logged:
+    waited = now - stage.since
+    is_saving = now < stage.deadline and context.ranks.is_saving(now, is_stopping=False)
+    has_lost_rank = any(context.ranks.exit_codes()) or context.observation.unreported
+    if is_saving and has_lost_rank and now - stage.checked_at >= waited / 4:
+        is_saving = not _are_saves_blocked(context)
+        stage = stage._replace(checked_at=now)
+    if is_saving:
+        if waited >= QUIET_WAIT_S and not stage.is_logged:
             text = "a rank may still be saving, and gets up to "
             context.record("waiting", f"{text}{CHECKPOINT_GRACE_S:g} s")
             stage = stage._replace(is_logged=True)
@@ -161,6 +169,27 @@ def wait_for_saves(state: State, stage: Saving, context: Context) -> State:
         return finish(state, stage.then, context)
     context.add(Kill())
     return _begin_backoff(state, stage.then, context)
+
+
+def _are_saves_blocked(context: Context) -> bool:
+    """Returns whether the ranks that have lately written only wait for a lost one.
+
+    One reading could catch a save between two files, so a second has to agree.
+    """
+    savers = {rank: x for rank, x in context.ranks.states.items() if x.get("saving")}
+
+    def are_blocked(reports: Reports) -> bool:
+        return all(
+            rank in reports and is_blocked(reports[rank], state)
+            for rank, state in savers.items()
+        )
+
+    if not are_blocked(first := context.read_stacks()):
+        return False
+    if not are_blocked(second := context.read_stacks(number=1)):
+        return False
+    moved = (second[r].transfers.total - first[r].transfers.total for r in savers)
+    return max(moved) < MIN_BYTES
 
 
 def _begin_backoff(state: State, restart: Restart, context: Context) -> State:

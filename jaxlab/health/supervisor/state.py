@@ -78,6 +78,8 @@ class Saving(NamedTuple):
     since: float
     deadline: float
     is_logged: bool = False
+    checked_at: float = -math.inf
+    """The last time at which the ranks' stacks were read."""
 
 
 class BackingOff(NamedTuple):

@@ -13,7 +13,7 @@ from typing import Any
 from jaxlab.health.steer import Job, SteerConfig
 from jaxlab.health.supervisor import actions, dumps, effects, root_cause
 from jaxlab.health.supervisor.context import Context, Settings
-from jaxlab.health.supervisor.decisions import decide
+from jaxlab.health.supervisor.decisions import decide, needs_no_reports
 from jaxlab.health.supervisor.detection import Memory
 from jaxlab.health.supervisor.launcher import Launcher
 from jaxlab.health.supervisor.membership import STACK_DUMP_TIMEOUT_S, Roster
@@ -23,7 +23,6 @@ from jaxlab.health.supervisor.reporting.event_log import EventLog
 from jaxlab.health.supervisor.state import (
     EXIT_STOPPED,
     Finished,
-    Running,
     init_state,
     start_generation,
 )
@@ -144,17 +143,16 @@ class Supervisor:
 
     def _run_loop(self) -> int:
         replies: dict[actions.Request, Any] = {}
-        last_stage: type = Running
+        is_due = False
         while not isinstance(stage := self._state.stage, Finished):
-            has_begun_to_wait = not isinstance(stage, Running | last_stage)
-            if not (replies or has_begun_to_wait):  # that wait may be over already
+            if not is_due:
                 self._roster.receive(POLL_S)
-            last_stage = type(stage)
             observation = self._roster.observe(is_stopping=bool(self._signal))._replace(
                 slots=self._launcher.list_slots(), signal=self._signal, replies=replies
             )
             self._state, todo = decide(self._state, observation)
             replies = self._execute(todo)
+            is_due = needs_no_reports(stage, self._state.stage, todo)
             if self._clock() - self._published_at >= STATUS_PERIOD_S:
                 self._publish()
         return stage.code

@@ -12,6 +12,7 @@ from benchmarks.health.support import phased
 from benchmarks.health.support.phased import Hang, PhasedCluster, Script, Stage
 from benchmarks.health.support.simulated import supervise
 from jaxlab.health import DetectConfig
+from tests.health.support.agents import supervise_by_messages
 
 SPINNING = phased.DEVICE._replace(cores=1.0)
 STEPS = [Stage("step", phased.DEVICE, 1.0)] * 2
@@ -105,9 +106,11 @@ def test_hang_in_a_phase_does_not_delay_the_next_restart():
     assert len(job.select("restart")) == 2
 
 
-def test_lengths_survive_the_supervisor():
+def test_lengths_survive_the_supervisor(tmp_path):
     first, second = (make_job(hang=BLOCKED._replace(stage=0)) for _ in range(2))
-    supervise(first, second)
+    supervise_by_messages(first, tmp_path)
+    (tmp_path / "job.json").unlink()  # the script hangs in generation 0
+    supervise_by_messages(second, tmp_path)
     assert 60 < delay(first, "overdue") <= 300 and delay(first, "restart") > 1800
     assert delay(second, "diagnosis") <= 60
     lines = first.select("overdue")[0]["lines"]

@@ -108,7 +108,9 @@ def is_given_up(monitor, prints, stores, resumes, is_error):
             size=1,
             states={0: state},
             step_counts={0: StepCount(29 if monitor else None)},
-            printed=PrintedCounters({}, {"step": step} if prints else {}),
+            printed=PrintedCounters(
+                {}, {"step": step} if prints else {}, prints is True
+            ),
         )
         attempt = describe_attempt(ranks, bool(monitor), 5.0, (0,), is_error)
         history = retries.record_failure(history, attempt, 5.0 * number)
@@ -136,3 +138,15 @@ def test_bug_at_one_step_stops_the_job(monitor, stores):
 @pytest.mark.parametrize(("stores", "expected"), [("", True), ("little", False)])
 def test_silent_program_is_given_up_only_if_it_has_stored_nothing(stores, expected):
     assert is_given_up("", False, stores, resumes=False, is_error=True) == expected
+
+
+@pytest.mark.parametrize("monitor", ["", "counting", "numbered"])
+def test_kill_at_one_printed_step_stops_the_job_whatever_it_writes(monitor):
+    assert is_given_up(monitor, True, "saves", resumes=False, is_error=False)
+
+
+def test_saves_decide_for_attempts_that_end_between_two_printed_steps():
+    assert not is_given_up("", "earlier", "saves", resumes=False, is_error=False)
+    counters = update_counters(PrintedCounters(), "epoch 1, epoch 2")
+    assert counters.has_moved
+    assert not update_counters(counters._replace(has_moved=False), "epoch 2").has_moved

@@ -48,6 +48,21 @@ def track(program, folder):
     return tracker
 
 
+@pytest.mark.parametrize(("ending", "is_save"), [("file.close()", True), ("", False)])
+def test_file_that_stays_open_is_a_log_and_no_progress(ending, is_save, tmp_path):
+    program = f"{SAVES}\nprint(); input()\n{ending}\nprint(); input()"
+    pipes = dict(stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)
+    tracker = saves.SaveTracker()
+    command = [sys.executable, "-BSuc", program]
+    with subprocess.Popen(command, cwd=tmp_path, **pipes) as process:
+        for now in 0.0, saves.SAMPLE_PERIOD_S:
+            assert process.stdout.readline() and not tracker.has_saved
+            tracker.sample([process.pid], {}, now)
+            process.stdin.write(b"\n")
+    tracker.sample([process.pid], {}, 1.0)  # the exit has closed the file too
+    assert tracker.has_saved == is_save
+
+
 def test_save_ends_after_a_lull(tmp_path):
     tracker = track(SAVES, tmp_path)
     assert tracker.is_saving(0.0, is_expected=False)
@@ -83,7 +98,7 @@ data = link.recv(2**20, socket.MSG_WAITALL)
 if {echoes}:
     link.sendall(data)
     link.recv(1)
-file = open('weights', 'wb'); file.write(data)
+file = open('weights', 'wb'); file.write(data); file.close()
 """
 
         def serve():

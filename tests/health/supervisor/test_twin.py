@@ -14,6 +14,7 @@ from benchmarks.health.support.simulated import (
     supervise,
 )
 from jaxlab.health.steer import SteerConfig
+from tests.health.support.agents import supervise_by_messages
 
 TRANSIENT = "crash", "error", "stop", "hang"
 
@@ -69,6 +70,26 @@ def test_random_job_ends_as_in_a_loop(seed):
     assert is_finished == finishes_in_a_loop(program, faults), (faults, job.events)
 
 
+@pytest.mark.seeds(4)
+def test_supervisor_takes_the_same_decisions_from_the_agents_messages(seed, tmp_path):
+    program, faults = draw_job(random.Random(seed))
+    jobs = simulate(program, *faults), Cluster(program, faults)
+    supervise_by_messages(jobs[1], tmp_path)
+    names = "diagnosis", "restart", "reorder", "stop", "done", "give_up"
+    direct, real = (
+        [(x["event"], x["step"]) for x in job.select(*names)] for job in jobs
+    )
+    assert direct == real and len(direct) > 4
+
+
+@pytest.mark.seeds(0)
+def test_twenty_hangs_take_no_longer_with_the_defaults_than_in_a_loop(seed):
+    program, events = lifetime.draw_job(seed, "hangs", period=100.0)
+    job = lifetime.run_supervised(program, events, "defaults")
+    assert len(job.select("restart")) == 20
+    assert job.now < 1.01 * lifetime.run_loop(program, events)
+
+
 @pytest.mark.seeds(0)
 @pytest.mark.parametrize("scenario", ["kills", "hangs", "mix"])
 def test_lifetime_of_twenty_faults_takes_no_longer_than_in_a_loop(scenario, seed):
@@ -107,19 +128,20 @@ def test_timeout_is_not_undercut():
 
 
 @pytest.mark.parametrize(("sizes", "warnings"), [(None, 1), ((2, 3), 0)])
-def test_job_that_shrinks_warns_unless_its_sizes_were_chosen(sizes, warnings):
+def test_job_that_shrinks_warns_unless_its_sizes_were_chosen(sizes, warnings, tmp_path):
     job = Cluster(Program(steps=60, step_time=2.0, ranks=2), [Fault("slow", 25, 6.0)])
     job.sizes = sizes
-    supervise(job)
+    supervise_by_messages(job, tmp_path)
     texts = [event["text"] for event in job.select("warning")]
     assert len(job.members) == 2 and len(texts) == warnings
     assert all("global batch" in text and "--sizes 3" in text for text in texts)
 
 
-def test_rerun_continues_the_generations_and_so_keeps_the_logs():
+def test_rerun_continues_the_generations_and_so_keeps_the_logs(tmp_path):
     first = Cluster(Program(steps=9), [Fault("crash", 5)])
     second = Cluster(Program(steps=9), [])
-    supervise(first, second)
+    for job in first, second:
+        supervise_by_messages(job, tmp_path)
     assert (first.generation, second.generation) == (1, 2)
 
 

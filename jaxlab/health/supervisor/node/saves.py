@@ -49,15 +49,13 @@ class SaveTracker:
     def __init__(self) -> None:
         self.has_written = False
         """Whether the worker has stored anything, even a log."""
+        self.has_saved = False
+        """Whether it has completed a save. A file that stays open is a log."""
+        self._unclosed: set[str] = set()  # the files that the current save has written
         self._counters: dict[int, _Counters] = {}
         self._began_at = -math.inf
         self._wrote_at = -math.inf
         self._buffered = 0.0  # bytes that it has received lately, and not written
-
-    @property
-    def has_saved(self) -> bool:
-        """Whether the worker has been seen in a save."""
-        return self._wrote_at > -math.inf
 
     def sample(
         self,
@@ -75,6 +73,7 @@ class SaveTracker:
             downloads: the change of `read_downloads`, if downloads are to be excluded.
         """
         stored = 0
+        growth: dict[str, int] = {}
         is_flushing = False
         is_ongoing = now - self._wrote_at < LULL_S
         self._buffered *= math.exp(-SAMPLE_PERIOD_S / DOWNLOAD_BUFFER_S)
@@ -82,7 +81,8 @@ class SaveTracker:
         for pid in pids:
             with contextlib.suppress(OSError, ValueError, KeyError):  # it has exited
                 before = self._counters.get(pid, _Counters())
-                counters[pid] = _read_counters(pid, before)
+                counters[pid] = _read_counters(pid, before, is_ongoing)
+                growth |= _measure_growth(before, counters[pid])
                 stored += _count_stored(before, counters[pid])
                 stored += _count_traffic(pid, uploads)
                 self._buffered += _count_traffic(pid, downloads or {})
@@ -94,6 +94,12 @@ class SaveTracker:
         if is_flushing or (stored >= MIN_BYTES and not is_download):
             self._began_at = self._began_at if is_ongoing else now
             self._wrote_at = now
+            self._unclosed |= {path for path, x in growth.items() if x >= MIN_BYTES}
+            self.has_saved |= stored - sum(growth.values()) >= MIN_BYTES
+        elif not is_ongoing:
+            self._unclosed = set()
+        if counters:  # a process that dies closes its logs too
+            self.has_saved |= not self._unclosed <= growth.keys()
 
     def is_saving(self, now: float, is_expected: bool) -> bool:
         """Returns whether a save is in progress.
@@ -126,16 +132,24 @@ def _count_traffic(pid: int, traffic: Mapping[int, int]) -> int:
     return max(sum(traffic.get(inode, 0) for inode in list_sockets(pid)), 0)
 
 
+def _measure_growth(before: _Counters, after: _Counters) -> dict[str, int]:
+    """Returns the new bytes of each file that is still open."""
+    return {
+        path: max(offset - before.offsets.get(path, 0), 0)
+        for path, offset in after.offsets.items()
+    }
+
+
 def _count_stored(before: _Counters, after: _Counters) -> int:
-    moved = (x - before.offsets.get(path, 0) for path, x in after.offsets.items())
-    in_files = max(after.dirtied - before.dirtied, sum(max(x, 0) for x in moved))
+    growth = sum(_measure_growth(before, after).values())
+    in_files = max(after.dirtied - before.dirtied, growth)
     return min(in_files, after.written - before.written)
 
 
-def _read_counters(pid: int, before: _Counters) -> _Counters:
+def _read_counters(pid: int, before: _Counters, is_saving: bool) -> _Counters:
     counts = read_io(Path(f"/proc/{pid}/io"))
     has_written = counts["wchar"] - before.written >= MIN_BYTES
-    offsets = _read_offsets(pid) if has_written else before.offsets
+    offsets = _read_offsets(pid) if has_written or is_saving else before.offsets
     return _Counters(counts["wchar"], counts["write_bytes"], offsets)
 
 

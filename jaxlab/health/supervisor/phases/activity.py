@@ -10,10 +10,11 @@ import re
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
-from jaxlab.health.protocol import BUSY_CORES
+from jaxlab.health.protocol import BUSY_CORES, WorkerState
 from jaxlab.health.supervisor.diagnostics import stack_report
 from jaxlab.health.supervisor.diagnostics.stack_report import RankDiagnostics
 from jaxlab.health.supervisor.diagnostics.stacks import Frame, Thread
+from jaxlab.health.types import Phase
 
 MIN_CPU_CORES = 0.05
 """CPU use that counts as work; the monitor's and JAX's own threads take about 0.01."""
@@ -32,6 +33,8 @@ _BARRIER = re.compile(
 # A jitted function has no frame, so that of a library which wraps it is the innermost.
 _JIT_WRAPPER = re.compile(r"-packages/(equinox|flax)/")
 _THREAD_WAIT = re.compile(r"/(threading|selectors)\.py")
+# An event loop in selectors.py may be waiting for a bucket, and so is not idle.
+_IDLE = re.compile(r"/(threading|concurrent/futures/thread)\.py|/jaxlab/health/")
 
 Stack = tuple[Frame, ...]
 
@@ -124,6 +127,29 @@ def find_awaited(
     if len(ranks) / 2 < count < len(ranks):
         ranks = [rank for rank in ranks if stacks[rank] != common]
     return Awaited(tuple(ranks), activity)
+
+
+def is_blocked(report: RankDiagnostics, state: WorkerState) -> bool:
+    """Returns whether a rank's threads all wait for its peers, or for each other."""
+    if not report.processes:
+        return False
+    for number, process in enumerate(report.processes):
+        stacks = [_select_python(thread) for thread in process.threads]
+        if not (stacks and stacks[0]):  # its work is unknown
+            return False
+        if number == 0 and _is_in_collective(report, state):
+            stacks = stacks[1:]
+        files = [stack[0].file for stack in stacks if stack]
+        if not all(_IDLE.search(file) or _BARRIER.search(file) for file in files):
+            return False
+    return True
+
+
+def _is_in_collective(report: RankDiagnostics, state: WorkerState) -> bool:
+    """Returns whether the main thread waits for a step, or in JAX's shutdown."""
+    is_in_step = state.get("enter_seq", 0) > state.get("exit_seq", 0)
+    is_in_step &= state.get("phase") == Phase.STEP
+    return state["finished"] or (is_in_step and stack_report.is_waiting_in_jax(report))
 
 
 def has_transferred(

@@ -114,7 +114,7 @@ def update_phases(
     interval = min(min(warning_ages) / SAMPLES_UNTIL_OVERDUE, MAX_SAMPLE_INTERVAL_S)
     if context.now - phases.sampled_at < interval:
         return phases
-    stall = _sample(phases, status, context)
+    stall = sample_ranks(phases.stall, by_rank, status, context)
     return phases._replace(stall=stall, sampled_at=context.now)
 
 
@@ -227,15 +227,20 @@ def _update_lengths(
     return phases._replace(running=running, timed=timed, own=own)
 
 
-def _sample(phases: Phases, status: JobStatus, context: Context) -> Stall | None:
-    """Returns the stall after another sample of the ranks."""
+def sample_ranks(
+    stall: Stall | None,
+    by_rank: Mapping[int, RankPhase],
+    status: JobStatus,
+    context: Context,
+) -> Stall | None:
+    """Returns a stall after another sample of the ranks, which are in these phases."""
     reports = context.read_stacks()
     states = context.ranks.states
     running = [rank for rank, state in states.items() if not has_left(state)]
     if not running or not reports.keys() >= set(running):
-        return phases.stall  # a host is late; the next interval covers this one
+        return stall  # a host is late; the next interval covers this one
     launches = sum(x["pauses"]["launches"] for x in states.values() if "pauses" in x)
-    wrapped_launches = int(status.exit_seq[list(phases.by_rank)].sum())
+    wrapped_launches = int(status.exit_seq[list(by_rank)].sum())
     sample = Sample(
         time=context.now,
         reports={rank: reports[rank] for rank in running},
@@ -243,11 +248,11 @@ def _sample(phases: Phases, status: JobStatus, context: Context) -> Stall | None
         launches=launches + wrapped_launches,
         steps=int(status.exit_seq.sum()),
     )
-    stall = update_stall(phases.stall, sample, phases.by_rank)
-    if stall.awaited.activity == Activity.HOST or stall.advanced_at == sample.time:
-        return stall
+    new = update_stall(stall, sample, by_rank)
+    if new.awaited.activity == Activity.HOST or new.advanced_at == sample.time:
+        return new
     sample = sample._replace(dead_links=_find_dead_links(context))
-    return update_stall(phases.stall, sample, phases.by_rank)
+    return update_stall(stall, sample, by_rank)
 
 
 def _find_dead_links(context: Context) -> Diagnosis | None:
