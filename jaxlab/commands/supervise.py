@@ -230,6 +230,8 @@ def _supervise(options: _All, command: list[str]) -> int:
     targets = [x for x in (options.local, options.hosts, options.ray) if x is not None]
     if len(targets) != 1:
         raise ConfigError("give one of --local N, --hosts FILE and --ray N")
+    if options.standby and options.watch:
+        raise ConfigError("--watch never restarts the job, so it cannot use --standby")
     counts = {"local": options.local, "ray": options.ray, "nproc": options.nproc}
     for name, count in counts.items():
         if count is not None and count < 1:
@@ -291,7 +293,7 @@ def _supervise(options: _All, command: list[str]) -> int:
             start_agent=start_agent,
             show=show,
             clock=clock,
-            standby=options.standby and not options.watch,  # which never restarts
+            standby=options.standby,
         )
         supervisor = Supervisor(
             command,

@@ -33,16 +33,22 @@ RANK_VARIABLES = (
 )
 """Environment variables in which launchers pass the process index."""
 LATER_IMPORTS = (
-    *("grain", "grain.experimental", "orbax.checkpoint", "tensorstore"),
-    *("jaxlib.mlir.dialects.mhlo", "tensorboard.compat.proto.event_pb2"),
-    *("tensorboard.plugins.hparams.summary_v2", "tensorboard.plugins.text.summary_v2"),
-    *("tensorboard.summary.writer.record_writer", "jaxlab.models.hf", "jaxlab.optim"),
-    *("jaxlab.health.measurement.recorder", "jaxlab.health.monitor_runtime.charts"),
-    *("jaxlab.health.monitor_runtime.log_folder",),
-    *(
-        "jaxlab.health.monitor_runtime.reporter",
-        "jaxlab.health.monitor_runtime.timeline",
-    ),
+    "grain",
+    "grain.experimental",
+    "orbax.checkpoint",
+    "tensorstore",
+    "jaxlib.mlir.dialects.mhlo",
+    "tensorboard.compat.proto.event_pb2",
+    "tensorboard.plugins.hparams.summary_v2",
+    "tensorboard.plugins.text.summary_v2",
+    "tensorboard.summary.writer.record_writer",
+    "jaxlab.models.hf",
+    "jaxlab.optim",
+    "jaxlab.health.measurement.recorder",
+    "jaxlab.health.monitor_runtime.charts",
+    "jaxlab.health.monitor_runtime.log_folder",
+    "jaxlab.health.monitor_runtime.reporter",
+    "jaxlab.health.monitor_runtime.timeline",
 )
 """Modules that the trainer imports on first use, and a standby before it waits."""
 

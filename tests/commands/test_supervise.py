@@ -56,6 +56,7 @@ def supervise(tmp_path, monkeypatch, capsys):
             2,
             "give one of --local N, --hosts",
         ),
+        (["--local", "1", "--watch", "--standby", "--", "true"], 2, "never restarts"),
         (["--local", "0", "--", "true"], 2, "--local is 0, and must be at least 1"),
         (["--hosts", "none.txt", "--", "true"], 1, "cannot read none.txt: No such"),
         (["--hosts", ".", "--", "true"], 1, "cannot read .: Is a directory"),

@@ -149,8 +149,7 @@ class Standby(Program):
         super().__init__(settings)
         with open(settings["proof"], encoding="utf-8") as file:
             self._proof: Stamps = json.load(file)
-        self._is_released = False
-        self._is_backend_guarded = False
+        self._backends: Any = None  # JAX's own function, while it is guarded
         self._assigned: set[str] = set()
         self._environ_type = type(os.environ)
         if edit := find_edit(self._proof):  # which may have removed the call
@@ -167,7 +166,7 @@ class Standby(Program):
         """Checks a module before it is loaded; see `importlib.abc.MetaPathFinder`."""
         if name in self._proof and (edit := find_edit({name: self._proof[name]})):
             self.exit(edit)
-        if not self._is_backend_guarded:
+        if self._backends is None:
             self._guard_backend()
 
     def _guard_backend(self) -> None:
@@ -175,13 +174,12 @@ class Standby(Program):
         bridge: Any = sys.modules.get(BRIDGE)
         if not hasattr(bridge, "backends"):
             return
-        self._is_backend_guarded = True
-        backends = bridge.backends
+        self._backends = bridge.backends
 
         def guarded() -> object:
-            if not self._is_released:
+            if bridge.backends is guarded:  # else a module has kept this function
                 self.exit("the program uses a JAX backend before wait_in_standby()")
-            return backends()
+            return self._backends()
 
         bridge.backends = guarded
 
@@ -235,7 +233,8 @@ class Standby(Program):
         return True
 
     def _release(self) -> None:
-        self._is_released = True
+        if self._backends is not None:
+            vars(sys.modules[BRIDGE])["backends"] = self._backends
         with contextlib.suppress(ValueError):
             sys.meta_path.remove(self)
         os.environ.__class__ = self._environ_type
