@@ -267,6 +267,27 @@ def test_only_labels_that_differ_by_replica_are_noticed(classes, replicas, examp
         assert own_data.differs_by_replica(np.sort(labels, axis=None).reshape(shape))
 
 
+@pytest.mark.parametrize(
+    ("encode", "count"),
+    [
+        (lambda y: y, 1),
+        (lambda y: y[:, None], 1),
+        (lambda y: np.eye(4, dtype="float32")[y], 1),
+        (lambda y: jax.nn.one_hot(y, 4, dtype="bfloat16"), 1),
+        (lambda y: np.eye(4, dtype=bool)[y], 1),
+        (lambda y: np.eye(4)[y] + 0.5, 0),  # features
+        (lambda y: jax.random.split(jax.random.key(0), len(y)), 0),
+    ],
+)
+def test_labels_are_noticed_as_a_vector_a_column_or_one_hot(encode, count):
+    watcher = own_data.LabelWatcher(4)
+    lines = []
+    with logs.forward_to(lines.append):
+        for _ in range(own_data.CALLS):
+            watcher.observe({0: "y"}, [encode(np.arange(64) // 16)])
+    assert len(lines) == count
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("is_corrected", "is_shuffled", "count"), [(0, 0, 1), (1, 0, 0), (0, 1, 0)]

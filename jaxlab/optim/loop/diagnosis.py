@@ -167,7 +167,8 @@ def _list_problems(
     if names := [_shorten(path) for path, x in pairs if min(x) != max(x)]:
         yield (
             f"the replicas' counters have drifted apart ({', '.join(names)}): some "
-            "have skipped steps, so their schedules differ; check their batches"
+            "have skipped steps, so any schedule differs between them. A few skipped "
+            "steps are harmless; otherwise check their batches"
         )
 
 

@@ -1,6 +1,7 @@
 """Warns if the replicas' labels differ, and the optimizer has no `correct_drift`.
 
-Only labels show that cheaply: a batch's vectors of integers, in the first few calls.
+Only labels show that cheaply: one integer or one-hot row for each example, in the first
+few calls.
 """
 
 from collections.abc import Mapping, Sequence
@@ -17,8 +18,8 @@ logger = get_logger(__name__)
 
 CALLS = 8
 """The calls whose batches are compared. Reading them may wait for the device."""
-MAX_EXAMPLES = 2**16
-"""A longer vector is no batch of labels that is cheap to read."""
+MAX_ELEMENTS = 2**18
+"""A larger array is no batch of labels that is cheap to read."""
 MIN_SIGMAS = 8.0
 """The distance of chi-square from its mean under chance, in standard deviations."""
 MIN_ASSOCIATION = 0.1
@@ -37,9 +38,9 @@ class LabelWatcher:
     def observe(self, names: Mapping[int, str], arrays: Sequence[Any]) -> None:
         """Takes a call's arrays, and by index the names of those that are its batch."""
         for index, name in names.items():
-            x = arrays[index]
-            if _is_label_vector(x) and len(x) % self._replicas == 0:
-                shards = np.array(x).reshape(self._replicas, -1)
+            vector = _read_labels(arrays[index])
+            if vector is not None and len(vector) % self._replicas == 0:
+                shards = vector.reshape(self._replicas, -1)
                 self._labels.setdefault(name, []).append(shards)
         self._calls += 1
         if self._calls < CALLS:
@@ -51,19 +52,27 @@ class LabelWatcher:
                 logger.warning(
                     f"the replicas get different values of {name}, as if each had its "
                     "own data, and may then learn far less than data parallelism: "
-                    "shuffle the examples, or with Adam or Muon chain jaxlab.optim."
-                    f"correct_drift(axis_size={self._replicas}) before the optimizer"
+                    "shuffle the examples, or with Adam or Muon write optax.chain("
+                    f"jaxlab.optim.correct_drift(axis_size={self._replicas}), gossip)"
                 )
                 return
 
 
-def _is_label_vector(x: Any) -> bool:
-    if isinstance(x, Tracer) or (
-        isinstance(x, jax.Array) and not x.is_fully_addressable
-    ):
-        return False
-    is_integer = jnp.issubdtype(x.dtype, jnp.integer)
-    return is_integer and x.ndim == 1 and 0 < len(x) <= MAX_EXAMPLES
+def _read_labels(x: Any) -> np.ndarray | None:
+    """Returns each example's class, if the array has labels that are cheap to read."""
+    if isinstance(x, Tracer) or x.ndim not in (1, 2):
+        return None
+    if isinstance(x, jax.Array) and not x.is_fully_addressable:
+        return None
+    if not 0 < x.size <= MAX_ELEMENTS or jnp.issubdtype(x.dtype, jax.dtypes.extended):
+        return None
+    rows = np.array(x).reshape(len(x), -1)
+    if rows.shape[1] == 1:
+        return rows[:, 0] if jnp.issubdtype(x.dtype, jnp.integer) else None
+    is_one_hot = (np.count_nonzero(rows, axis=1) == 1).all() and (
+        rows.max(1) == 1
+    ).all()
+    return rows.argmax(1) if is_one_hot else None
 
 
 def differs_by_replica(labels: np.ndarray) -> bool:
