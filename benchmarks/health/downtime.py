@@ -1,6 +1,6 @@
 """Measures the downtime of a kill and of a hang, with and without standby processes.
 
-    python -m benchmarks.health.downtime   # as root, on Linux; 7 minutes on two cores
+    python -m benchmarks.health.downtime   # as root, on Linux; 10 minutes on two cores
 
 Three ranks train `support/faulty_config.py` on simulated hosts. The arms take turns, so
 each has the whole machine. They share a compilation cache, and take snapshots at the
@@ -46,7 +46,7 @@ from jaxlab.system.files import write_text
 from jaxlab.system.flags import parse_options
 
 ARMS = "loop", "supervised", "standby"
-FAULTS = "kill", "hang", "kill"
+FAULTS = "kill", "hang", "kill", "hang", "kill"
 SETTLE_STEPS = 25
 """The steps after a start in which the standbys do their imports."""
 HEALTHY_STEPS = 20
@@ -64,7 +64,7 @@ class Options:
 
     out: str = "runs/downtime"
     """folder for the compilation cache, the results and the logs"""
-    rounds: int = 2
+    rounds: int = 3
     """jobs for each arm"""
     timeout: bool = False
     """give the supervisor the loop's watchdog as its --timeout; needs a new --out"""

@@ -121,7 +121,8 @@ class Snapshots:
     clock: Callable[[], float] = time.monotonic
     times: deque = field(default_factory=lambda: deque(maxlen=STEP_TIME_WINDOW + 1))
     following: int = 0
-    work: queue.SimpleQueue = field(default_factory=queue.SimpleQueue)
+    # A wait in SimpleQueue has no frame, so a supervisor would take it for a write.
+    work: queue.Queue = field(default_factory=queue.Queue)
     busy: threading.Event = field(default_factory=threading.Event)
     thread: threading.Thread | None = None
     parts: replication.WritePlan | None = None

@@ -181,6 +181,8 @@ IDLE = "/python3.12/threading.py"
     [
         (IN_STEP, ["train.py", IDLE], 0, False),  # its save is over
         (IN_STEP, ["train.py", ORBAX_BARRIER], 0, False),  # it needs the dead rank
+        (IN_STEP | {"enter_seq": 1, "saved": 1.0}, ["data.py"], 0, False),
+        (IN_STEP | {"enter_seq": 1}, ["save.py"], 0, True),  # it declares no saves
         (RUNNING, [IDLE, ORBAX_BARRIER], 0, False),
         (RUNNING | {"finished": True}, ["/jax/_src/distributed.py"], 0, False),
         (IN_STEP, ["train.py", "save.py"], 0, True),  # a thread of its own saves

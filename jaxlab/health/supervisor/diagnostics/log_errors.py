@@ -20,6 +20,7 @@ _NATIVE_LOG = re.compile(r"^[IWE]\d{4} [\d:.]+ +\d+ ")
 """A non-fatal log line from JAX's native code."""
 _FATAL = re.compile(r"^(F\d{4} [\d:.]+ +\d+ \S+\] |Fatal Python error: )")
 _FRAME = re.compile(r'^ +File "(.*)", line (\d+)(?:,? in (.*))?$')
+_JAX_FOOTER = "For simplicity, JAX has removed its internal frames"
 _PEER_LOST = re.compile(
     r"connection (was )?(closed|reset|refused|aborted)|socket closed|broken pipe"
     r"|coordination.?service|distributed service|shutdown barrier|heartbeat"
@@ -59,6 +60,8 @@ def parse_log_tail(output: str) -> LogTail:
         while end < len(lines) and (lines[end].startswith(" ") or error):
             end += 1
         rest = [line for line in lines[end + 1 :] if not _NATIVE_LOG.match(line)]
+        if any(line.startswith(_JAX_FOOTER) for line in rest[-MAX_TRAILING_LINES:]):
+            rest = []  # the lines before it are the rest of the message
         if error or (end < len(lines) and len(rest) <= MAX_TRAILING_LINES):
             excerpt = lines[start : end + 1]
             frames = [_FRAME.match(line) for line in excerpt]

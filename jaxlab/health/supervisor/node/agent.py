@@ -18,7 +18,6 @@ import functools
 import json
 import math
 import os
-import queue
 import resource
 import secrets
 import signal
@@ -57,6 +56,7 @@ from jaxlab.health.supervisor.diagnostics.worker_log import WorkerLog
 from jaxlab.health.supervisor.node import saves, signals, standby
 from jaxlab.health.supervisor.node.in_worker import sitecustomize as hook
 from jaxlab.health.supervisor.node.rank_process import make_invocation, start_process
+from jaxlab.health.supervisor.node.reply_queue import ReplyQueue
 from jaxlab.health.supervisor.node.slot_check import SlotChecker
 from jaxlab.health.types import Phase, RankSample
 from jaxlab.system.channel import (
@@ -315,7 +315,7 @@ def run_agent(
         leave_at = math.inf
         while True:
             has_unread = any(w.log.has_unread() for w in workers.values())
-            for message in _receive(channel, workers, has_unread):
+            for message in _receive(channel, pool, has_unread):
                 if message.kind == "bye":
                     return pool.dismiss(bool(message.body.get("done")), cancel_watchdog)
                 if message.kind == "who":
@@ -359,13 +359,14 @@ def run_agent(
 
 
 def _receive(
-    channel: Channel, workers: Mapping[int, Worker], has_unread_output: bool
+    channel: Channel, pool: "_WorkerPool", has_unread_output: bool
 ) -> list[Message]:
-    """Waits for messages, but only until a worker exits or is due to be polled."""
+    """Waits for messages, but only until a worker exits, or a poll or reply is due."""
+    workers = pool.workers
     is_lagging = any(w.is_lagging() for w in workers.values())
     timeout = FAST_POLL_S if is_lagging or has_unread_output else IDLE_POLL_S
     pidfds = [w.pidfd for w in workers.values() if w.pidfd is not None]
-    return channel.receive(timeout, pidfds)
+    return channel.receive(timeout, [*pidfds, pool.replies.fileno()])
 
 
 class _WorkerPool:
@@ -388,7 +389,7 @@ class _WorkerPool:
         self.is_job_saving = False
         """The supervisor's latest `Ping`, while it is connected."""
         self.response_mtime = 0
-        self.replies = queue.SimpleQueue[tuple[str, Mapping[str, object]]]()
+        self.replies = ReplyQueue()
         """Messages from background threads, ready to send."""
         # The variable marks the tests for the watchdog, so they die with the agent.
         env = {**os.environ, STATUS_FILE_ENV: str(status_dir / "test")}
@@ -402,6 +403,7 @@ class _WorkerPool:
         self._standbys.close()
         self.kill()
         self._flush_logs()
+        self.replies.close()
 
     def _flush_logs(self) -> None:
         deadline = time.monotonic() + LOG_FLUSH_S
@@ -434,7 +436,7 @@ class _WorkerPool:
             offer = self._standbys.take(int(spec["rank"]), make_invocation(body, spec))
         if not isinstance(offer, standby.Standby):
             return self._start_cold(body, spec, offer if body["generation"] else None)
-        preface = b"standby: this rank continues in its standby\n" + offer.output
+        preface = offer.output
         process = offer.process
         worker = _follow_process(process, offer.board, body, spec, self.logs, preface)
         worker.start_cold = functools.partial(self._start_cold, body, spec)
@@ -453,7 +455,10 @@ class _WorkerPool:
             if start_cold is None:
                 continue
             has_exited = worker.process.poll() is not None
-            if standby.has_passed_call(worker.board) or self._stop_signal is not None:
+            if standby.has_passed_call(worker.board):
+                worker.start_cold = None
+                worker.log.write(b"standby: this rank continues in its standby\n")
+            elif self._stop_signal is not None:
                 worker.start_cold = None
             elif has_exited:
                 worker.start_cold = None
@@ -562,8 +567,7 @@ def _forward_replies(pool: _WorkerPool, channel: Channel) -> None:
     response = pool.read_response()
     if response is not None:
         channel.send("looked", response)
-    while not pool.replies.empty():
-        kind, body = pool.replies.get()
+    for kind, body in pool.replies.pop_all():
         channel.send(kind, body)
 
 

@@ -130,14 +130,14 @@ def find_awaited(
 
 
 def is_blocked(report: RankDiagnostics, state: WorkerState) -> bool:
-    """Returns whether a rank's threads all wait for its peers, or for each other."""
+    """Returns whether all threads that could save wait for peers, or for each other."""
     if not report.processes:
         return False
     for number, process in enumerate(report.processes):
         stacks = [_select_python(thread) for thread in process.threads]
         if not (stacks and stacks[0]):  # its work is unknown
             return False
-        if number == 0 and _is_in_collective(report, state):
+        if number == 0 and _is_main_thread_excused(report, state):
             stacks = stacks[1:]
         files = [stack[0].file for stack in stacks if stack]
         if not all(_IDLE.search(file) or _BARRIER.search(file) for file in files):
@@ -145,11 +145,15 @@ def is_blocked(report: RankDiagnostics, state: WorkerState) -> bool:
     return True
 
 
-def _is_in_collective(report: RankDiagnostics, state: WorkerState) -> bool:
-    """Returns whether the main thread waits for a step, or in JAX's shutdown."""
-    is_in_step = state.get("enter_seq", 0) > state.get("exit_seq", 0)
-    is_in_step &= state.get("phase") == Phase.STEP
-    return state["finished"] or (is_in_step and stack_report.is_waiting_in_jax(report))
+def _is_main_thread_excused(report: RankDiagnostics, state: WorkerState) -> bool:
+    """Returns whether the main thread is in a step, or in JAX's shutdown."""
+    if state["finished"]:
+        return True
+    if state.get("phase") != Phase.STEP:
+        return False
+    is_waiting = state.get("enter_seq", 0) > state.get("exit_seq", 0)
+    is_waiting &= stack_report.is_waiting_in_jax(report)
+    return is_waiting or "saved" in state  # then its saves are declared pauses
 
 
 def has_transferred(

@@ -145,6 +145,13 @@ def test_parse_log_tail(output, error, place):
     )
 
 
+def test_long_message_of_a_jax_error_is_no_later_output():
+    output = f"{TRACE}\n" + "more of the message\n" * 20
+    footer = "For simplicity, JAX has removed its internal frames from the traceback"
+    assert parse_log_tail(output + footer) == parse_log_tail(TRACE)
+    assert not parse_log_tail(output).is_fatal
+
+
 def test_lost_connection_is_not_a_primary_failure():
     lost = LogTail(
         "jax.errors.JaxRuntimeError: Gloo all-reduce failed: Connection closed"
