@@ -32,12 +32,14 @@ from jaxlab.system.auto import auto
 
 
 class _BlockingContext(Context):
-    """A context that waits for each reply."""
+    """A context that waits for the ranks' diagnostics, from anything like a roster."""
 
     roster: Any
 
     def get_reply(self, request: actions.Request) -> Any:
-        return effects.fetch_reply(request, self.roster)
+        if isinstance(request, actions.ReadStacks):
+            return self.roster.collect_diagnostics(STACK_DUMP_TIMEOUT_S, native=False)
+        return self.roster.collect_diagnostics(0.0)
 
 
 @contextlib.contextmanager
@@ -54,8 +56,12 @@ def _open_context(
     context.roster = roster
     yield context
     for action in context.actions:
-        effects.command_agents(action, roster)
-        effects.write_files(action, event_log, context.settings.folder, step)
+        if isinstance(action, actions.Profile):
+            roster.request_profile(*action)
+        elif isinstance(action, actions.WriteStacks):
+            dumps.write_report(context.settings.folder, *action)
+        else:
+            effects.write_files(action, event_log, context.settings.folder, step)
 
 
 class DebuggerTracker:

@@ -18,7 +18,7 @@ import subprocess
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol
+from typing import Protocol, runtime_checkable
 
 from jaxlab.health import messages
 from jaxlab.health.protocol import STATUS_FILE_ENV
@@ -54,6 +54,7 @@ NO_CALL = (
 )
 
 
+@runtime_checkable
 class Rank(Protocol):
     """The attributes of `agent.Worker` that decide whether it gets a standby."""
 
