@@ -1,6 +1,6 @@
 """Measures the downtime of a kill and of a hang, with and without standby processes.
 
-    python -m benchmarks.health.downtime   # as root, on Linux; 10 minutes on two cores
+    python -m benchmarks.health.downtime   # as root, on Linux; 11 minutes on two cores
 
 Three ranks train `support/faulty_config.py` on simulated hosts. The arms take turns, so
 each has the whole machine. They share a compilation cache, and take snapshots at the

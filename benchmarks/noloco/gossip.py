@@ -12,6 +12,8 @@ then confirmed with two new seeds:
   batch. With sixteen, each contender gets four more trials. With 64, it takes that
   setting, with the rate raised by `LR_FACTOR` if it rose from four to sixteen, and runs
   on one seed.
+- `large` trains the model of `bits` with sixteen replicas, on one seed. It takes half
+  an hour, and runs only on request.
 - `clock` trains the small model in four processes on limited links, and needs an idle
   machine. Data parallelism gets the shortest run that reaches gossip's loss, with a
   schedule of that length.
@@ -54,7 +56,7 @@ LINKS = Links((10.0,) * REPLICAS, round_trip=0.005)
 SHORTER_RUNS = range(200, STEPS + 1, 50)
 """The lengths among which data parallelism takes the first that matches gossip."""
 
-Part = Literal["bits", "replicas", "clock"]
+Part = Literal["bits", "replicas", "large", "clock"]
 Setting = dict[str, Any]
 """Fields of an `Arm` and of its `Rates`."""
 
@@ -243,6 +245,9 @@ def main(arguments: list[str]) -> None:
             confirm(out, *row, SMALL, n)
             for row, sizes in SCALING.items()
             for n in sizes
+        ],
+        "large": lambda: [
+            confirm(out, name, "muon", LARGE, 16) for name in ("gossip 2", "gossip 0.1")
         ],
         "clock": lambda: compare_by_clock(out),
     }
