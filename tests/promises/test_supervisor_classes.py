@@ -6,11 +6,15 @@ import pytest
 
 from benchmarks.health.support.simulated import Cluster, Fault, Program
 from jaxlab.health.closer_looks import CloserLooks
+from jaxlab.health.debugger import Debuggers
 from jaxlab.health.ends import Ends
+from jaxlab.health.from_outside import Onlooker
+from jaxlab.health.hardware.events import HardwareEvent
+from jaxlab.health.heard import Heard, Word
 from jaxlab.health.inquiry import Inquiry
 from jaxlab.health.journal import Journal
 from jaxlab.health.roster import Roster
-from jaxlab.health.steer import Job, Slot
+from jaxlab.health.steer import Job, Slot, SteerConfig
 from jaxlab.health.stopping import Stopping
 from jaxlab.health.types import Diagnosis, Kind
 from tests.health.support.agents import Agents
@@ -75,3 +79,34 @@ def test_job_is_stopped(start):
     assert not stopping.turn(job.now, 5).ended
     roster.until(lambda: False, 2.0)
     assert stopping.turn(job.now, 5).ended and not job.members
+
+
+def test_debugger_and_hardware_are_remembered(start):
+    job, roster, journal = start()
+    debuggers = Debuggers(journal)
+    debuggers.left_out(roster.board(), {1: {"traced": True}}, job.now)
+    assert debuggers.there(job.now) and not debuggers.there(job.now + 2)
+
+    heard = Heard(journal)
+    words = [Word("b", "", 1, HardwareEvent("xid 79", "GPU lost", "broken"))]
+    heard.take(words, JOB, 5, job.now)
+    assert not words and heard.broken(job.now, SteerConfig()) == {Slot("b", 0)}
+    crash = heard.explained(Diagnosis(Kind.CRASH, (1,)), JOB, {}, job.now)
+    assert "GPU lost" in crash.evidence and len(job.select("debugger", "hardware")) == 2
+
+
+def test_starved_rank_of_a_program_without_a_monitor_is_named(start):
+    def diagnose(host):
+        share = 0.1 if host == "a" else 1.0
+        stats = share * job.now, (1 - share) * job.now, 0
+        return {"ranks": [(job.members[host], [], ("", [], [], False), stats)]}
+
+    job, roster, _ = start()
+    job.diagnose = diagnose
+    onlooker = Onlooker(roster, 900.0)
+    states = {rank: {"code": None} for rank in range(2)}
+    for _ in range(2):
+        roster.until(lambda: False, 20.0)
+        roster.ranks = roster.ranks._replace(states=states)  # as without a monitor
+        diagnosis = onlooker.look(job.now)
+    assert diagnosis.ranks == (0,)

@@ -4,7 +4,6 @@ import itertools
 
 import pytest
 
-from jaxlab._legacy.supervisor import HardwareHistory
 from jaxlab.health.hardware.events import HardwareEvent
 from jaxlab.health.protocol import parse_hello
 from jaxlab.health.steer import (
@@ -20,6 +19,9 @@ from jaxlab.health.supervisor.hardware_history import (
     CORRELATION_WINDOW_S,
     RELOG_AFTER_S,
     HostEvent,
+    add_events,
+    annotate_diagnosis,
+    evict_broken_slots,
     parse_host_events,
 )
 from jaxlab.health.supervisor.reporting.event_log import EventLog
@@ -43,19 +45,21 @@ def annotate(tmp_path):
     """Returns a function that records events of host b and annotates a diagnosis."""
     logged = []
     event_log = EventLog(tmp_path, None, lambda line: None, on_event=logged.append)
-    history = HardwareHistory(event_log)
+    history = {}
 
     def record_and_annotate(diagnosis, *events, job=JOB, rows=None, now=0.0, later=0.0):
         host_events = [HostEvent("b", "node-b", 2, event) for event in events]
-        history.record(host_events, job, 5, now)
-        assert not host_events
-        return history.annotate_diagnosis(diagnosis, job, rows or {}, now + later)
+        new, records = add_events(history, host_events, job.generation, now)
+        history.update(new)
+        for event, text, fields in records:
+            event_log.record(event, 5, text, **fields)
+        return annotate_diagnosis(history, diagnosis, job, rows or {}, now + later)
 
     def decide_with_history(
         diagnosis, now=0.0, job=JOB, rows=None, step=0, config=CONFIG
     ):
         job, action = decide(job, diagnosis, now, step, config=config)
-        return history.evict_broken_slots(job, action, rows or {}, now, config)
+        return evict_broken_slots(history, job, action, rows or {}, now, config)
 
     record_and_annotate.decide = decide_with_history
     record_and_annotate.events = logged

@@ -9,11 +9,10 @@ import sys
 import numpy as np
 import pytest
 
-from jaxlab._legacy.supervisor import UninstrumentedDetector
 from jaxlab.health import steer
 from jaxlab.health.steer import Job, Slot
 from jaxlab.health.supervisor import actions, uninstrumented
-from jaxlab.health.supervisor.context import Context, Settings
+from jaxlab.health.supervisor.context import Context, MissingReply, Settings
 from jaxlab.health.supervisor.diagnostics import stack_report, stacks
 from jaxlab.health.supervisor.diagnostics.process_stats import (
     ProcessStats,
@@ -193,45 +192,45 @@ def test_idle_rank_with_different_stack_is_hung(reports, ranks):
     assert result.kind == (Kind.NONCOMM_HANG if ranks else Kind.HEALTHY)
 
 
-class FakeRoster:
-    """A fake roster that replies like the agents of two ranks."""
+class Polled:
+    """Polls running ranks, whose agents answer any request with `reports`."""
 
-    def __init__(self):
-        self.rank_states, self.requests = {0: {"code": None}, 1: {"code": None}}, []
+    def __init__(self, size=2, timeout=900.0):
+        self.states = {rank: {"code": None} for rank in range(size)}
+        self.settings = Settings(detect=DetectConfig(uninstrumented_timeout=timeout))
         self.reports = {0: IN_JAX, 1: LOADS}
+        self.polls = uninstrumented.Polls()
+        self.requests = []
 
-    def collect_diagnostics(self, seconds, native=True):
-        self.requests.append(seconds)
-        return self.reports
+    def poll(self, now):
+        seen = Observation(float(now), Ranks(states=self.states))
+        while True:
+            try:
+                context = Context(seen, self.settings)
+                self.polls, diagnosis = uninstrumented.poll(self.polls, context)
+                return diagnosis
+            except MissingReply as missing:
+                self.requests.append(missing.request)
+                replies = {**seen.replies, missing.request: self.reports}
+                seen = seen._replace(replies=replies)
 
 
 def test_stacks_are_dumped_only_after_long_silence():
-    roster = FakeRoster()
-    detector = UninstrumentedDetector(roster, 900.0)
-    first = next(t for t in range(0, 9999, 5) if detector.poll(float(t)).ranks)
-    assert 900 <= first <= 1000 and 20 < len(roster.requests) < 150
-    assert max(roster.requests[:40]) == 0 < max(roster.requests)
-    roster.reports = {0: IN_JAX, 1: make_diagnostics(("load", "/me/a.py"), written=8)}
-    assert detector.poll(first + 10.0).kind == Kind.HEALTHY
-
-
-def poll(polls, now, reports, timeout=900.0):
-    """Polls running ranks, whose agents answer any request with `reports`."""
-    ranks = Ranks(states={rank: {"code": None} for rank in reports})
-    replies = dict.fromkeys([actions.ReadStats(), actions.ReadStacks()], reports)
-    settings = Settings(detect=DetectConfig(uninstrumented_timeout=timeout))
-    context = Context(Observation(float(now), ranks, replies=replies), settings)
-    return uninstrumented.poll(polls, context)
+    job = Polled()
+    first = next(t for t in range(0, 9999, 5) if job.poll(t).ranks)
+    assert 900 <= first <= 1000 and 20 < len(job.requests) < 150
+    assert job.requests.index(actions.ReadStacks()) >= 40
+    job.reports = {0: IN_JAX, 1: make_diagnostics(("load", "/me/a.py"), written=8)}
+    assert job.poll(first + 10.0).kind == Kind.HEALTHY
 
 
 def test_rank_that_downloads_is_not_hung_but_the_silence_is_reported():
-    polls = uninstrumented.Polls()
+    job = Polled()
     warned_at = []
     for now in range(0, 2000, 10):
-        reports = {0: IN_JAX, 1: LOADS._replace(transfers=Transfers(10**5 * now))}
-        polls, diagnosis = poll(polls, now, reports)
-        assert diagnosis.kind == Kind.HEALTHY
-        polls, silence = uninstrumented.pop_silence(polls)
+        job.reports = {0: IN_JAX, 1: LOADS._replace(transfers=Transfers(10**5 * now))}
+        assert job.poll(now).kind == Kind.HEALTHY
+        job.polls, silence = uninstrumented.pop_silence(job.polls)
         warned_at += [now] * bool(silence)
     assert warned_at == [270, 540, 1080]
 
@@ -244,33 +243,29 @@ def test_rank_that_downloads_is_not_hung_but_the_silence_is_reported():
 def test_idle_job_hangs_as_a_whole_only_by_the_users_timeout(
     ranks, is_set, cores, is_hung
 ):
-    polls = uninstrumented.Polls()
-    timeout = 20.0 if is_set else auto(20.0)
+    job = Polled(ranks, timeout=20.0 if is_set else auto(20.0))
     hung_at = []
     for now in range(60):
         report = make_diagnostics(("load", "/me/a.py"), ran=float(cores * now))
-        reports = dict.fromkeys(range(ranks), report)
-        polls, diagnosis = poll(polls, now, reports, timeout)
-        if diagnosis.kind == Kind.NONCOMM_HANG:
+        job.reports = dict.fromkeys(range(ranks), report)
+        if job.poll(now).kind == Kind.NONCOMM_HANG:
             hung_at.append(now)
     assert 20 <= hung_at[0] <= 25 if is_hung else not hung_at
 
 
 def test_late_host_does_not_break_polling():
-    roster = FakeRoster()
-    detector = UninstrumentedDetector(roster, 900.0)
+    job = Polled()
     for now in range(0, 700, 10):
-        detector.poll(float(now))
-    roster.reports = {0: IN_JAX}  # as if rank 1's reply came too late
-    assert detector.poll(700.0).kind == detector.poll(710.0).kind == Kind.HEALTHY
+        job.poll(now)
+    job.reports = {0: IN_JAX}  # as if rank 1's reply came too late
+    assert job.poll(700).kind == job.poll(710).kind == Kind.HEALTHY
 
 
 def test_instrumented_program_is_not_polled():
-    roster = FakeRoster()
-    roster.rank_states[1]["phase"] = 1
-    detector = UninstrumentedDetector(roster, 900.0)
-    assert not any(detector.poll(float(t)).ranks for t in range(0, 5000, 50))
-    assert not roster.requests
+    job = Polled()
+    job.states[1]["phase"] = 1
+    assert not any(job.poll(t).ranks for t in range(0, 5000, 50))
+    assert not job.requests
 
 
 def test_job_that_fails_when_shrunk_is_restored_to_full_size():

@@ -3,9 +3,10 @@
 import numpy as np
 import pytest
 
-from jaxlab._legacy.supervisor import DebuggerTracker
 from jaxlab.health.detectors.baseline import init_baseline
 from jaxlab.health.detectors.hang import detect_stall
+from jaxlab.health.supervisor.context import Context, Settings
+from jaxlab.health.supervisor.debugger import discount_pause
 from jaxlab.health.supervisor.diagnostics import stack_report
 from jaxlab.health.supervisor.diagnostics.log_errors import (
     LogTail,
@@ -14,7 +15,7 @@ from jaxlab.health.supervisor.diagnostics.log_errors import (
 )
 from jaxlab.health.supervisor.diagnostics.stack_report import RankDiagnostics
 from jaxlab.health.supervisor.diagnostics.stacks import Frame, Process, Thread
-from jaxlab.health.supervisor.reporting.event_log import EventLog
+from jaxlab.health.supervisor.observation import Observation, Ranks
 from jaxlab.health.types import JobStatus, Kind, Phase
 
 LIBRARY = "/venv/lib/python3.11/site-packages"
@@ -89,10 +90,9 @@ def test_python_debugger_is_detected():
     ) and not stack_report.is_in_debugger(make_diagnostics(MAIN))
 
 
-def test_debugger_pause_is_not_a_hang(tmp_path):
+def test_debugger_pause_is_not_a_hang():
     logged = []
-    event_log = EventLog(tmp_path, None, logged.append)
-    debuggers = DebuggerTracker(event_log)
+    paused_until = -np.inf
     zeros = np.zeros(2)
     none, step = np.zeros(2, bool), np.full(2, int(Phase.STEP))
     counts = np.array([5, 4]), np.array([4, 4])
@@ -104,10 +104,11 @@ def test_debugger_pause_is_not_a_hang(tmp_path):
         (60.0, False, Kind.NONCOMM_HANG),
     ):
         rows = {0: {"code": None}, 1: {"code": None, "traced": traced}}
-        adjusted = debuggers.discount_pause(board, rows, now)
+        context = Context(Observation(now, Ranks(states=rows)), Settings())
+        paused_until, adjusted = discount_pause(paused_until, board, context)
+        logged += [record.text for record in context.actions]
         adjusted = adjusted._replace(heartbeat=np.full(2, now))  # heartbeats continue
         assert detect_stall(adjusted, now, learned).kind == kind
-    event_log.close()
     assert len(logged) == 1 and "attached to rank 1" in logged[0]
 
 
