@@ -8,7 +8,7 @@ average, a fault hits a random rank. All arms meet the same faults at the same s
 
 - `loop` restarts in place when a rank exits, or when its watchdog has seen no step for
   a tenth longer than the healthy job's longest silence, which is its start-up.
-- `loop with spare` is also told which host is slow, and replaces it by the spare at its
+- `loop with spare` also knows which host is slow, and replaces it by the spare at its
   next restart. That is an upper bound, since something has to name that host.
 - `defaults` is the supervisor's own `decide` with its default options.
 - `timeout` is the supervisor with the loop's watchdog as its `--timeout`.
@@ -22,7 +22,7 @@ Goodput is the time of the job without faults divided by its time with them.
 
 A `healthy` job has no fault, but three long steps, in which one rank waits without any
 sign of progress. Their extra time is log-normal with a median of 4 s, and 1 % exceed a
-minute. The arm `impatient` is the supervisor, told that the job has hung before.
+minute. The arm `impatient` is the supervisor, as if the job had hung before.
 """
 
 import dataclasses
@@ -46,7 +46,7 @@ from benchmarks.health.support.simulated import (
 from jaxlab.cli import run_main
 from jaxlab.health.supervisor.context import Settings
 from jaxlab.health.supervisor.detection import Memory
-from jaxlab.health.supervisor.standstill import Experience
+from jaxlab.health.supervisor.repeated_hang import Experience
 from jaxlab.system.flags import parse_options
 
 NUM_FAULTS = 20

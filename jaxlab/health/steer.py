@@ -12,7 +12,7 @@ repaired and diagnoses can be wrong. `retries` has the rule for giving up.
 A restart has a cost, and most stalls end by themselves. So live ranks are killed only
 once their fault has cost more than a restart would (the ski-rental rule). Unless the
 program declares checkpoints, the fault must also have lasted `evict_after`. A job that
-has hung before does not wait that long; see `supervisor.standstill`.
+has hung before does not wait that long; see `supervisor.repeated_hang`.
 
 A crash or hang restarts the job in place. A slot is evicted only for a fault that a
 restart does not cure: a slowdown, a dead link, corruption, or a failure that repeats.

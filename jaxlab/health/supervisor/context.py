@@ -36,7 +36,7 @@ class Settings(NamedTuple):
     folder: Path = Path()
     """The health folder, whose files the messages name."""
     workdir: str = ""
-    """The program's folder, which tells its own source files from libraries."""
+    """The program's folder, to distinguish its source files from libraries."""
 
 
 class MissingReply(Exception):  # noqa: N818  (no error)

@@ -25,11 +25,11 @@ from jaxlab.health.supervisor.context import Context
 from jaxlab.health.supervisor.phases import tracker, undeclared
 from jaxlab.health.supervisor.phases.history import Lengths
 from jaxlab.health.supervisor.phases.stall import Hang
-from jaxlab.health.supervisor.standstill import (
+from jaxlab.health.supervisor.repeated_hang import (
     STALL_KINDS,
     Experience,
-    Standstill,
-    detect_standstill,
+    RepeatedHang,
+    detect_repeated_hang,
 )
 from jaxlab.health.types import (
     Baseline,
@@ -89,7 +89,7 @@ class Detectors(NamedTuple):
     memory: Memory
     phases: tracker.Phases
     watchdog: watchdog.Watchdog
-    standstill: Standstill
+    repeated_hang: RepeatedHang
     profiles: profile_requests.Profiles
     baseline: Baseline
     stragglers: straggler.SlowState
@@ -138,7 +138,7 @@ def init_detectors(
         memory,
         tracker.Phases(memory.phase_lengths),
         watchdog.Watchdog(now),
-        Standstill(memory.experience),
+        RepeatedHang(memory.experience),
         profile_requests.Profiles(memory.last_request_id),
         init_baseline(config),
         straggler.init_slow(n, config),
@@ -152,7 +152,7 @@ def export_memory(detectors: Detectors, job: Job, step: int) -> Memory:
     memory = detectors.memory._replace(
         phase_lengths=detectors.phases.lengths,
         last_request_id=detectors.profiles.last_id,
-        experience=detectors.standstill.experience,
+        experience=detectors.repeated_hang.experience,
     )
     if hang := detectors.phase_hang:
         memory = memory._replace(restarted_phase={step: hang.phase})
@@ -207,10 +207,10 @@ def diagnose(
     detectors, verdict = _apply_timeouts(
         detectors, diagnosis, status, account.has_monitor, context
     )
-    standstill, hang = detect_standstill(
-        detectors.standstill, job, account, status, baseline, context
+    repeated_hang, hang = detect_repeated_hang(
+        detectors.repeated_hang, job, account, status, baseline, context
     )
-    detectors = detectors._replace(standstill=standstill)
+    detectors = detectors._replace(repeated_hang=repeated_hang)
     if hang is not None:
         verdict = Verdict(hang, "final")
     has_cleared = suspected is not None and not has_slow_steps

@@ -80,7 +80,7 @@ class Departures(NamedTuple):
 
 
 def update_departures(departures: Departures, context: Context) -> Departures:
-    """Records the ranks that have left, and logs once if others go on for long."""
+    """Records the ranks that have left, and logs once if others continue for long."""
     now = context.now
     states = context.ranks.states
     left = sorted(rank for rank, state in states.items() if protocol.has_left(state))
@@ -95,7 +95,7 @@ def update_departures(departures: Departures, context: Context) -> Departures:
 
 
 def find_expired(departures: Departures, context: Context) -> tuple[int, ...]:
-    """Returns the ranks without which JAX would not have let the job go on."""
+    """Returns the ranks without which JAX would not have let the job continue."""
     return tuple(
         rank
         for rank, left_at in departures.left_at.items()

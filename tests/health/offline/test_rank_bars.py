@@ -72,5 +72,5 @@ def test_report_is_that_of_the_first_rank(report, case, ranks):
 
 def test_bars_of_different_jobs_are_rejected(report):
     bars = [draw_bar(0, range(STEPS + 1)), draw_bar(0, range(400), step_s=2.0)]
-    with pytest.raises(UserError, match="cannot be told apart"):
+    with pytest.raises(UserError, match="cannot be separated"):
         report(interleave(bars))

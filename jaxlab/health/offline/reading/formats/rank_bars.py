@@ -50,7 +50,7 @@ def keep_one_bar(rows: Rows, ledger: Ledger) -> Rows:
     gap = max(_measure_gap(is_leading_r), _measure_gap(is_leading_r[order]))
     if gap > max(MIN_GAP_ROWS, MAX_GAP * len(rows)):
         raise UserError(
-            f"{ledger.name} has several progress bars that cannot be told apart; give "
+            f"{ledger.name} has several progress bars that cannot be separated; give "
             "each rank a file of its own, as with srun --output=%j-%t.out, and pass one"
         )
     ledger.note("several ranks draw the progress bar; the one that began first is used")

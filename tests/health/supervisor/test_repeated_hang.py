@@ -1,4 +1,4 @@
-"""A job that has hung before is restarted early, but only if it stands still."""
+"""A job that has hung before is restarted early, but only if it shows no progress."""
 
 import pytest
 
@@ -19,7 +19,7 @@ def run(*faults, cluster=Cluster, program=PROGRAM, **options):
 
 
 def count_early(job):
-    return sum("stand still" in event["text"] for event in job.select("restart"))
+    return sum("has hung before" in event["text"] for event in job.select("restart"))
 
 
 @pytest.mark.parametrize("kind", ["hang", "stop"])

@@ -1,4 +1,4 @@
-"""Ends a hang in a step early, if the job has hung before and its stacks stand still.
+"""Ends a hang in a step early, if the job has hung before and shows no progress.
 
 A rank that waits for a slow file system looks just like one that waits forever. So the
 first stall of a job gets as long as a restart would cost (see `steer`). Once a restart
@@ -26,8 +26,8 @@ from jaxlab.system.auto import is_auto
 STALL_KINDS = {Kind.FROZEN, Kind.NONCOMM_HANG, Kind.COMM_HANG}
 MIN_STEPS = 3.0
 """The step times without progress from which a step counts as stalled."""
-STILL_FRACTION = 0.25
-"""The fraction of the wait for which the stacks must have stood still."""
+IDLE_FRACTION = 0.25
+"""The fraction of the wait for which no rank may have shown progress."""
 SAMPLE_FRACTION = 0.125
 """The fraction of the wait between two samples, which begin at half of it."""
 
@@ -41,7 +41,7 @@ class Experience(NamedTuple):
     """The seconds that its start-ups and its own stalls call for."""
 
 
-class Standstill(NamedTuple):
+class RepeatedHang(NamedTuple):
     """The experience, and the current stall."""
 
     experience: Experience
@@ -52,14 +52,14 @@ class Standstill(NamedTuple):
     sampled_at: float = -math.inf
 
 
-def detect_standstill(
-    state: Standstill,
+def detect_repeated_hang(
+    state: RepeatedHang,
     job: Job,
     account: Account,
     status: JobStatus,
     baseline: Baseline,
     context: Context,
-) -> tuple[Standstill, Diagnosis | None]:
+) -> tuple[RepeatedHang, Diagnosis | None]:
     """Returns the hang that is to be ended now, if there is one."""
     state = _learn(state, account, context)
     now = context.now
@@ -82,20 +82,20 @@ def detect_standstill(
     if now - state.sampled_at >= SAMPLE_FRACTION * wait:
         stall = tracker.sample_ranks(state.stall, {}, status, context)
         state = state._replace(stall=stall, sampled_at=now)
-    if seconds < wait or not _is_still(state.stall, STILL_FRACTION * wait):
+    if seconds < wait or not _is_idle(state.stall, IDLE_FRACTION * wait):
         return state, None
-    evidence = f"{diagnosis.evidence}; all stacks stand still, and it has hung before"
-    return state, diagnosis._replace(evidence=evidence)
+    reason = "no stack has changed, and the job has hung before"
+    return state, diagnosis._replace(evidence=f"{diagnosis.evidence}; {reason}")
 
 
-def _learn(state: Standstill, account: Account, context: Context) -> Standstill:
+def _learn(state: RepeatedHang, account: Account, context: Context) -> RepeatedHang:
     """Adds the start-up, and a stall that has ended, once the job has a new step."""
     step = context.ranks.slowest_step()
     if step == state.step:
         return state
     startup = account.startup if math.isfinite(account.startup) else 0.0
     patience = max(state.experience.patience, startup, 2 * state.seconds)
-    return Standstill(state.experience._replace(patience=patience), step)
+    return RepeatedHang(state.experience._replace(patience=patience), step)
 
 
 def _has_own_timeouts(settings: Settings) -> bool:
@@ -108,7 +108,7 @@ def _has_own_timeouts(settings: Settings) -> bool:
     )
 
 
-def _is_still(stall: Stall | None, seconds: float) -> bool:
+def _is_idle(stall: Stall | None, seconds: float) -> bool:
     if stall is None or not all(map(read_stack, stall.sample.reports.values())):
         return False
     return stall.sample.time - stall.active_at >= seconds
