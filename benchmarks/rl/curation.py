@@ -5,13 +5,19 @@
 Each seed clones a few demonstrations (`start`). All its arms begin with those weights:
 
 - shipped: asynchronous RL as the config has it, up to its `max_env_steps`;
-- replay_only: the same without the policy gradient;
-- replay_entropy (on request): `replay_only` with an entropy bonus, so that it explores;
+- shipped_entropy (on request): `shipped` with an entropy bonus in replay;
+- replay_only: `shipped` without the policy gradient;
+- replay_entropy (on request): `replay_only` with that bonus. Each of its rollouts has
+  its own problem, since replay keeps only one success of a problem;
 - dart: `shipped` without replay;
 - demos: thorough behavior cloning on the demonstrations alone;
 - cloning (on request): as much on the demonstrations and every success of `shipped`;
 - none (on request): `dart` with its five techniques of curation off. It also gets as
-  many environment steps as the demonstrations have, since they fill the pool.
+  many environment steps as the demonstrations have, since they fill the pool;
+- no_pool (on request): `dart` without the experience pool, and with those extra steps.
+
+With `--rates`, each RL arm first tries every learning rate on seed 0 and on other
+evaluation episodes, and keeps the best.
 
 Every arm runs the same evaluation episodes. Those whose problem's hash occurs in the
 training of any reported arm of the seed are excluded, and counted. Differences are
@@ -63,7 +69,15 @@ from jaxlab.system.flags import parse_options
 from jaxlab.training.program import use_compilation_cache
 
 Arm = Literal[
-    "shipped", "replay_only", "replay_entropy", "dart", "demos", "cloning", "none"
+    "shipped",
+    "shipped_entropy",
+    "replay_only",
+    "replay_entropy",
+    "dart",
+    "demos",
+    "cloning",
+    "none",
+    "no_pool",
 ]
 Decoding = Literal["greedy", "sampled"]
 NO_REPLAY = ("--objective.replay", "0")
@@ -72,22 +86,30 @@ NO_CURATION = (
     *("--curation.no-experience", "--curation.entropy-quantile", "0"),
     *("--curation.importance-cap", "None"),
 )
+NO_GRADIENT = ("--objective.no-policy-gradient",)
+ENTROPY_BONUS = ("--cloning.entropy", "0.3")
 RL_FLAGS = {
     "shipped": (),
-    "replay_only": ("--objective.no-policy-gradient",),
-    "replay_entropy": ("--objective.no-policy-gradient", "--cloning.entropy", "0.3"),
+    "shipped_entropy": ENTROPY_BONUS,
+    "replay_only": NO_GRADIENT,
+    "replay_entropy": (*NO_GRADIENT, *ENTROPY_BONUS, "--curation.own-seeds"),
     "dart": NO_REPLAY,
     "none": (*NO_REPLAY, *NO_CURATION),
+    "no_pool": (*NO_REPLAY, "--curation.no-experience"),
 }
+ARMS_WITHOUT_POOL = ("none", "no_pool")
+TUNING_SEED = 0
+FIRST_TUNING_EPISODE = 2_000_000
 CLONED_RUNS = {"demos": "start", "cloning": "shipped"}
 """The arms of behavior cloning, and the runs whose successes they clone."""
 TEMPERATURES = {"greedy": 0.0, "sampled": 1.0}
 COMPARISONS = [
     *(("shipped", x) for x in ("start", "demos", "replay_only", "dart", "cloning")),
     ("shipped", "replay_entropy"),
+    ("shipped_entropy", "replay_entropy"),
     ("replay_only", "demos"),
-    ("dart", "demos"),
-    ("dart", "none"),
+    *(("dart", x) for x in ("demos", "none", "no_pool", "replay_entropy")),
+    ("no_pool", "none"),
 ]
 
 
@@ -115,13 +137,18 @@ class Options:
     """seed of the first evaluation episode; the settings were chosen on lower ones"""
     cloning_updates: int = 1000
     """optimizer steps of the arms cloning and demos"""
+    rates: tuple[float, ...] = ()
+    """learning rates to choose from, for each RL arm; empty: the config's"""
 
 
 class Study:
     """Trains and evaluates the arms; each has a folder or file in that of its seed."""
 
-    def __init__(self, options: Options, run: RLRun, env: Any, out: Path) -> None:
+    def __init__(
+        self, options: Options, run: RLRun, env: Any, out: Path, rates: dict[str, float]
+    ) -> None:
         self.options, self.run, self.env, self.out = options, run, env, out
+        self.rates = rates
         self.policy = run.policy.build(env.observation_space)
         self.act = jax.jit(self.policy.act)
         self.specs = [
@@ -137,7 +164,7 @@ class Study:
     def train(self, seed: int, arm: str) -> Path:
         """Returns an arm's run folder, after training it from a copy of the start."""
         folder = self.out / f"seed{seed}" / arm
-        folder.parent.mkdir(exist_ok=True)
+        folder.parent.mkdir(parents=True, exist_ok=True)
         cache_json(folder / "cost.json", partial(self._train, seed, arm, folder))
         return folder
 
@@ -150,9 +177,11 @@ class Study:
             minutes = read_cost(start)["cpu_minutes"]
             copy_run(start, folder)
             budget = self.run.max_env_steps or 0
-            if arm == "none":
+            if arm in ARMS_WITHOUT_POOL:
                 budget += sum(demo.length for demo in read_successes(start))
             flags = ["--max-env-steps", budget, *RL_FLAGS[arm]]
+            if arm in self.rates:
+                flags += ["--optimizer.lr", self.rates[arm]]
         flags += ["--seed", seed, "--keep-blobs", None]
         minutes += measure_training(self.options.config, folder, *flags)
         with Store(folder) as store:
@@ -293,6 +322,29 @@ def score_seed(study: Study, seed: int) -> dict[str, Any]:
     return results
 
 
+def try_rate(
+    options: Options, run: RLRun, env: Any, out: Path, rate: float
+) -> dict[str, float]:
+    """Returns each RL arm's greedy success with a learning rate, on the tuning seed."""
+    tuning = dataclasses.replace(options, first=FIRST_TUNING_EPISODE)
+    rates = {arm: rate for arm in options.arms if arm in RL_FLAGS}
+    study = Study(tuning, run, env, out / f"rate{rate}", rates)
+    successes = {}
+    for arm in rates:
+        stage = TUNING_SEED, arm, "greedy"
+        row = cache_json(study.result_path(*stage), partial(study.measure, *stage))
+        successes[arm] = score_unseen(row["episodes"], set(row["problems"]))["success"]
+    return successes
+
+
+def choose_rates(tuning: dict[float, dict[str, float]]) -> dict[str, float]:
+    """Returns each arm's best learning rate; the first one in a tie."""
+    arms = {arm for successes in tuning.values() for arm in successes}
+    return {
+        arm: max(tuning, key=lambda rate: tuning[rate][arm]) for arm in sorted(arms)
+    }
+
+
 def check_config(options: Options, run: RLRun) -> None:
     """Raises ConfigError if the config does not allow the chosen arms."""
     pool = run.curation.experience * run.curation.per_task * len(run.envs.tasks)
@@ -302,7 +354,8 @@ def check_config(options: Options, run: RLRun) -> None:
             f"{options.config} needs max_env_steps, cloning.updates, and either replay "
             "or an experience pool that holds all of cloning.episodes"
         )
-    replay_arms = {"replay_only", "replay_entropy", "dart"} & set(options.arms)
+    replay_arms = {"shipped_entropy", "replay_only", "replay_entropy", "dart"}
+    replay_arms &= set(options.arms)
     if replay_arms and not run.objective.replay:
         raise ConfigError(
             f"{options.config} has no objective.replay, which the arms "
@@ -317,10 +370,11 @@ def main(arguments: list[str]) -> None:
     check_config(options, run)
     use_compilation_cache()
     out = Path(options.out) / Path(options.config).stem
-    settings = [options.episodes, options.first, options.cloning_updates]
+    settings = [options.episodes, options.first, options.cloning_updates, options.rates]
     open_results(out, [settings, to_json(run)])
     with contextlib.closing(make_env(run.envs)) as env:
-        study = Study(options, run, env, out)
+        tuning = {x: try_rate(options, run, env, out, x) for x in options.rates}
+        study = Study(options, run, env, out, choose_rates(tuning))
         if not measure_missing(study):
             return
         expert = None
@@ -331,6 +385,8 @@ def main(arguments: list[str]) -> None:
         "benchmark": "rl_curation",
         "options": dataclasses.asdict(options),
         "expert": expert,
+        "tuning": tuning,
+        "rates": study.rates,
         "summary": {name: summarize_seeds(seeds, name) for name in options.decodings},
         "cpu_minutes": {
             arm: summarize([seed[arm]["cpu_minutes"] for seed in seeds])
