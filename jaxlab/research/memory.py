@@ -23,7 +23,7 @@ NOTES_PATH = "notes/past_findings.md"
 RUN_FILES = (
     *("spec.json", "run.json", "config.json", "versions.json", "metrics.jsonl"),
     *("stdout.log", "row_scores.json", "outputs.json", "curves.json"),
-    "result.json",
+    *("accessed.json", "result.json"),
 )
 
 

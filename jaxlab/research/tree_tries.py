@@ -20,7 +20,7 @@ from jaxlab.research.experimentation.program_schema import load_program
 from jaxlab.research.patching import outputs, patches, untracked, working_tree
 from jaxlab.research.patching.repository import BASE, Entries, Repository
 from jaxlab.research.statistics import analysis
-from jaxlab.research.statistics.attempts import fold_attempts
+from jaxlab.research.statistics.attempts import fold_attempts, list_lineage
 from jaxlab.research.stored_plan import StoredPlan
 from jaxlab.research.tool import Context
 from jaxlab.research.try_edits import Edits, Undo
@@ -73,7 +73,7 @@ def try_working_tree(
         # A repeated call on changed data keeps the parent that it had.
         attempts = {attempt.arm: attempt for attempt in fold_attempts(context.events())}
         reference = attempts[plan["arms"][1]["name"]]
-        Edits(context, root).record(reference, patch, settings)
+        Edits(context, root).record(plan, reference, patch, settings)
         return True
 
     while result is None:
@@ -95,7 +95,7 @@ def try_working_tree(
         result["left_out"] = omitted
     warnings += describe_protected(context, omitted)
     if "try" in result and not result["kept"] and result["candidate"]["files"]:
-        undo = _prepare_undo(context, result["try"])
+        undo = _prepare_undo(context, [result["try"]])
         result |= _describe_undo(undo)
         warnings += undo.warnings
     if warnings:
@@ -108,11 +108,7 @@ def add_restore(context: Context, retraction: Json) -> Json:
 
     The command takes the retracted tries' edits out of the user's working tree.
     """
-    attempts = fold_attempts(context.events())
-    retracted = [attempts[n] for n in retraction["retracted"]]
-    edits = Edits(context, find_root(context))
-    source = edits.find_present(retracted)
-    undo = _prepare_undo(context, source.n, retracted[0].parent)
+    undo = _prepare_undo(context, retraction["retracted"])
     warnings = [*retraction["warnings"], *undo.warnings]
     script = Path(improvement.read_goal(context)["config"]).with_name(
         name_script(context)
@@ -122,24 +118,23 @@ def add_restore(context: Context, retraction: Json) -> Json:
     return retraction | _describe_undo(undo) | {"warnings": warnings}
 
 
-def _prepare_undo(context: Context, n: int, target: int | None = None) -> Undo:
-    """Returns the `Undo` that takes the working tree from try `n` to try `target`.
+def _prepare_undo(context: Context, numbers: Sequence[int]) -> Undo:
+    """Returns the `Undo` of the tries `numbers`, which all build on the first.
 
-    `target` is by default the parent of try `n`. The result has a warning if try `n`
-    also ran committed or untracked changes, which the undo leaves in place.
+    The result has a warning if they also ran changes that the undo leaves in place.
     """
     attempts = fold_attempts(context.events())
+    undone = [attempts[n] for n in numbers]
     edits = Edits(context, find_root(context))
-    if target is None:
-        target = attempts[n].parent or 0
-    undo = edits.prepare_undo(attempts[n], attempts[target])
-    if names := edits.list_other_work(attempts[n]):
-        undo.warnings.append(
-            f"try {n} also ran changes of {', '.join(names[:5])} that are committed "
-            "or untracked. They stay, and later tries run them too; if one belongs to "
-            "this idea, undo it with "
-            f"`{edits.format_manual_undo(attempts[n])}`"
-        )
+    undo = edits.prepare_undo(undone, attempts[undone[0].parent or 0])
+    for attempt in undone:
+        if names := edits.list_other_work(attempt):
+            undo.warnings.append(
+                f"try {attempt.n} also ran changes of {', '.join(names[:5])} that are "
+                "committed, untracked or read by no run. They stay, and later tries "
+                "run them too; if one belongs to this idea, undo it with "
+                f"`{edits.format_manual_undo(attempt)}`"
+            )
     return undo
 
 
@@ -260,7 +255,9 @@ def _check_no_rejected_edit(
         return
     edits = Edits(context, find_root(context))
     if rejected := edits.find_rejected(base, patch):
-        undo = edits.prepare_undo(rejected, base)
+        shared = list_lineage(attempts, base.n)
+        undone = [a for a in list_lineage(attempts, rejected.n) if a not in shared]
+        undo = edits.prepare_undo(undone[::-1], base)
         remedy = "; ".join(filter(None, [*undo.warnings, undo.command]))
         raise ToolError(
             f"the working tree has the edit of try {rejected.n}, which the parent, try "

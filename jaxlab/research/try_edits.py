@@ -1,27 +1,32 @@
-"""Tells a try's edit from the user's other work, and undoes the edit alone.
+"""Separates a try's edit from the user's other work, and applies or undoes it alone.
 
 A try runs the whole working tree, so that it scores as it would by hand. Its edit is
-what `git restore` would undo: the uncommitted changes of tracked files. Commits are the
-user's, unless the try consists of nothing else.
+the uncommitted changes of the tracked files that its runs or its parent's have read.
+Commits are the user's, unless the try consists of nothing else.
 """
 
-import dataclasses
+import functools
+import os
+import shlex
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from jaxlab.research.patching import merging, working_tree
+from jaxlab.research import improvement
+from jaxlab.research.experimentation import preregistration
+from jaxlab.research.patching import outputs, working_tree
+from jaxlab.research.patching.merging import Edit, Merger
 from jaxlab.research.patching.repository import Entries, Repository, compare_entries
-from jaxlab.research.statistics.attempts import Attempt, fold_attempts, list_lineage
+from jaxlab.research.statistics.attempts import (
+    Attempt,
+    arm_name,
+    fold_attempts,
+    list_lineage,
+)
+from jaxlab.research.stored_plan import StoredPlan
 from jaxlab.research.tool import Context
-
-
-class Edit(NamedTuple):
-    """The edited files without and with an edit; an absent file's entry is empty."""
-
-    before: Entries
-    after: Entries
+from jaxlab.research.types import ToolError
 
 
 class Undo(NamedTuple):
@@ -30,78 +35,151 @@ class Undo(NamedTuple):
     command: str
     """Empty if there is nothing to undo."""
     copy: str
-    """The folder with the files that the command changes, as they were tried."""
+    """The folder with the files that the command changes, as they are now."""
     warnings: list[str]
 
 
-@dataclasses.dataclass(frozen=True)
+class Delivery(NamedTuple):
+    """The result of bringing a try's code into the working tree."""
+
+    changed_files: list[str]
+    undo: str
+    """The command that reverts it; empty if no file has changed."""
+    warnings: list[str]
+
+
 class Edits:
-    """The edits of the tries in a study of the checkout `root`."""
+    """The edits of the tries that a study of the checkout `root` has made so far."""
 
-    context: Context
-    root: Path
+    def __init__(self, context: Context, root: Path) -> None:
+        self.context = context
+        self.root = root
+        self._repository = Repository(context.workspace)
+        self._merger = Merger(self._repository)
+        self._attempts = fold_attempts(context.events())
+        # The built-in agents' tries are patches, which have none of the user's work.
+        self._runs_working_tree = "snapshot" in context.options
+        self._codes: dict[str, Entries] = {}
+        self._edits: dict[int, Edit] = {}
 
-    @property
-    def _repository(self) -> Repository:
-        return Repository(self.context.workspace)
-
-    @property
-    def _attempts(self) -> list[Attempt]:
-        return fold_attempts(self.context.events())
-
-    def _read_code(self, patch: str) -> Entries:
-        return self._repository.read_tree(self._repository.apply(patch))
-
-    def record(self, parent: Attempt, patch: str, settings: dict[str, object]) -> None:
+    def record(
+        self, plan: StoredPlan, parent: Attempt, patch: str, settings: dict[str, object]
+    ) -> None:
         """Stores the edit of the next try, which depends on what is committed now."""
         if patch == parent.patch:
             return
-        before, after = self._compare(parent.patch, patch)
-        committed = {name: self._read_head(name, after[name]) for name in after}
-        is_commit = committed == after and settings.items() <= parent.overrides.items()
-        earlier = [(attempt, self.read(attempt)) for attempt in self._attempts]
-        baseline = self._read_code("none")
-        for name in after:
-            versions = [before[name]]
-            # Work that an earlier try has left to the user is still the user's.
-            for attempt, edit in earlier:
-                if attempt.parent == parent.n and name in edit.before:
-                    versions.append(edit.before[name])
-            tried = [baseline.get(name, "")]
-            tried += [e.after[name] for _, e in earlier if name in _list_edited(e)]
-            if not is_commit and committed[name] not in tried:
-                versions.append(committed[name])
-            before[name] = merging.find_closest(self._repository, versions, after[name])
-        path = _name_record(len(earlier), patch)
-        edit = self._omit_untracked(Edit(before, after))
-        self.context.workspace.write_json(path, edit._asdict(), redact=False)
+        changes = self._compare(parent.patch, patch)
+        has_settings = not settings.items() <= parent.overrides.items()
+        edit = self._omit_unread(changes, plan, has_settings) or changes
+        edit = self._omit_untracked(edit)
+        head = self._read_commit("HEAD", edit.after)
+        if head == edit.after and not has_settings:
+            before = self._add_earlier_work(edit, parent)
+        else:
+            before = self._add_commits(edit, parent)
+        record = {"before": before, "after": edit.after, "head": head}
+        path = _name_record(len(self._attempts), patch)
+        self.context.workspace.write_json(path, record, redact=False)
+
+    def _add_earlier_work(self, edit: Edit, parent: Attempt) -> Entries:
+        """Returns `edit.before` with the work that earlier tries left to the user."""
+        before = dict(edit.before)
+        for sibling in (a for a in self._attempts if a.parent == parent.n):
+            for name, entry in self.read(sibling).select(before).before.items():
+                if self._merger.has_text(entry, edit.before[name], edit.after[name]):
+                    before[name] = entry
+        return before
+
+    def _add_commits(self, edit: Edit, parent: Attempt) -> Entries:
+        """Returns `edit.before` with the work that the user has committed since.
+
+        That is HEAD with the edits of `parent` and its ancestors, and of no other try.
+        """
+        merger = self._merger
+        head = self._read_commit("HEAD", edit.before)
+        names = [name for name in head if head[name]]
+        # The baseline has the changes that were uncommitted when the study was opened.
+        baseline = {name: self._read_code("none").get(name, "") for name in names}
+        first = self._repository.git(["rev-list", "--max-parents=0", arm_name(0)])
+        opened = Edit(self._read_commit(first.strip(), baseline), baseline)
+        undone = [self.read(a).reverse() for a in self._list_others(parent)]
+        steps = [part for x in (*undone, opened) for part in x.select(names).split()]
+        steps += self._list_steps_to(parent, names)
+        merge = merger.apply_edits(head, steps, edit.before)
+        before = dict(edit.before)
+        for name in names:
+            versions = edit.after[name], merge.files[name]
+            inherited = merger.find_intact(*versions, edit.before[name])
+            before[name] = merger.omit_hunks(*versions, inherited)
+        # If the commits cannot be separated from the tries, the file is the user's.
+        return before | {name: edit.after[name] for name in merge.conflicts}
 
     def read(self, attempt: Attempt) -> Edit:
-        """Returns a try's edit."""
-        path = _name_record(attempt.n, attempt.patch)
+        """Returns a try's edit, with all files if it is unknown which ones it read."""
         if attempt.parent is None or not attempt.files:
             return Edit({}, {})
-        if self.context.workspace.exists(path):
-            edit = Edit(**self.context.workspace.read_json(path))
-        else:  # it ran a stored patch, or under an earlier release
+        if attempt.n not in self._edits:
             edit = self._compare(self._attempts[attempt.parent].patch, attempt.patch)
-        edit = self._omit_untracked(edit)
-        return edit if attempt.kept else self._omit_committed(edit, attempt)
+            head = self._read_code("none")
+            path = _name_record(attempt.n, attempt.patch)
+            # There is no record if it ran a stored patch, or under an earlier release.
+            if self.context.workspace.exists(path):
+                record = self.context.workspace.read_json(path)
+                edit = Edit(record["before"], record["after"])
+                head = record.get("head", head)
+            if self._runs_working_tree:
+                edit = self._omit_untracked(edit)
+                plan = self._read_plan(attempt)
+                edit = self._omit_unread(edit, plan, bool(attempt.settings)) or edit
+            if not attempt.kept:
+                edit = self._omit_committed(edit, attempt, head)
+            self._edits[attempt.n] = edit
+        return self._edits[attempt.n]
 
-    def _omit_committed(self, edit: Edit, attempt: Attempt) -> Edit:
-        """Takes the files that the user has committed out of a discarded try's edit.
-
-        Committing a file as it was tried shows that the user wants to keep it, so it
-        must not be undone. But if all edited files are committed and the try changed no
-        setting, the commit is the try's whole idea, and the edit is returned as it is.
-        """
-        names = _list_edited(edit)
-        committed = [
-            n for n in names if self._read_head(n, edit.after[n]) == edit.after[n]
-        ]
-        if committed == names and not attempt.settings:
+    def _omit_unread(
+        self, edit: Edit, plan: StoredPlan, has_settings: bool
+    ) -> Edit | None:
+        """Returns an edit without the files that no run read; None if unknown."""
+        accessed = self._list_accessed([plan])
+        if accessed is not None and self._config.suffix == ".toml":
+            return edit.select(accessed)
+        # A try must change something, so its only change is its own.
+        if len(edit.list_files()) == 1 and not has_settings:
             return edit
-        before = edit.before | {name: edit.after[name] for name in committed}
+        if accessed is None:
+            return None
+        # A config is executed before its runs, which therefore need not read it.
+        return edit.select({*accessed, str(self._config.relative_to(self.root))})
+
+    def _list_accessed(self, plans: Iterable[StoredPlan]) -> set[str] | None:
+        """Returns the files that plans' runs have read; None if that is unknown."""
+        workspace = self.context.workspace
+        names = set()
+        for plan in plans:
+            for _, _, run in preregistration.iter_runs(plan):
+                if not workspace.exists(f"runs/{run}/accessed.json"):
+                    return None
+                names.update(workspace.read_json(f"runs/{run}/accessed.json"))
+        return names
+
+    def _omit_committed(self, edit: Edit, attempt: Attempt, head: Entries) -> Edit:
+        """Takes the lines that the user has since committed out of a discarded edit.
+
+        Committing them shows that the user wants to keep them. But if the whole edit is
+        committed and the try changed no setting, the commit is the try's whole idea,
+        and the edit is returned as it is. `head` is the last commit before the try.
+        """
+        merger = self._merger
+        edited = {name: edit.after[name] for name in edit.list_files()}
+        committed = self._read_commit("HEAD", edited)
+        if committed == edited and not attempt.settings:
+            return edit
+        before = dict(edit.before)
+        for name in edited:
+            versions = edit.after[name], edit.before[name]
+            hunks = merger.find_intact(*versions, committed[name])
+            hunks -= merger.find_intact(*versions, head.get(name, ""))
+            before[name] = merger.omit_hunks(*versions, hunks)
         return Edit(before, edit.after)
 
     def _omit_untracked(self, edit: Edit) -> Edit:
@@ -109,11 +187,24 @@ class Edits:
 
         `git restore` would not delete such a file, so undoing the edit must not either.
         """
-        if all(edit.before.values()):
-            return edit
-        tracked = working_tree.list_tracked(self.root)
-        before = {n: entry for n, entry in edit.before.items() if entry or n in tracked}
-        return Edit(before, {name: edit.after[name] for name in before})
+        return edit.select(n for n, x in edit.before.items() if x or n in self._tracked)
+
+    @functools.cached_property
+    def _tracked(self) -> set[str]:
+        return working_tree.list_tracked(self.root)
+
+    @functools.cached_property
+    def _config(self) -> Path:
+        return Path(improvement.read_goal(self.context)["config"])
+
+    def _read_plan(self, attempt: Attempt) -> StoredPlan:
+        return preregistration.read_plan(self.context.workspace, attempt.plan)
+
+    def _read_code(self, patch: str) -> Entries:
+        if patch not in self._codes:
+            tree = self._repository.apply(patch)
+            self._codes[patch] = self._repository.read_tree(tree)
+        return self._codes[patch]
 
     def _compare(self, old_patch: str, new_patch: str) -> Edit:
         old = self._read_code(old_patch)
@@ -121,13 +212,20 @@ class Edits:
         before = {name: old.get(name, "") for name in compare_entries(old, new)}
         return Edit(before, {name: new.get(name, "") for name in before})
 
-    def _read_head(self, name: str, entry: str) -> str:
-        """Returns a file's entry in the user's last commit, with `entry`'s mode."""
-        command = ["git", "cat-file", "--filters", f"HEAD:{name}"]
-        process = subprocess.run(command, cwd=self.root, capture_output=True)
-        if process.returncode:
-            return ""
-        return self._repository.write_blob(process.stdout, entry)
+    def _read_commit(self, commit: str, files: Entries) -> Entries:
+        """Returns a user's commit's versions of `files`, with the modes of `files`."""
+        entries = dict.fromkeys(files, "")
+        for name, like in files.items():
+            command = ["git", "cat-file", "--filters", f"{commit}:{name}"]
+            process = subprocess.run(command, cwd=self.root, capture_output=True)
+            if process.returncode == 0:
+                entries[name] = self._repository.write_blob(process.stdout, like)
+        return entries
+
+    def _read_working_tree(self, edits: Iterable[Edit]) -> Entries:
+        names = {name for edit in edits for name in edit.list_files()}
+        present = [name for name in sorted(names) if (self.root / name).is_file()]
+        return self._repository.hash_files(self.root, present)
 
     def list_other_work(self, attempt: Attempt) -> list[str]:
         """Returns the files with changes that a try ran, but which are not its edit."""
@@ -159,7 +257,7 @@ class Edits:
         repository = self._repository
         lines = working_tree.list_changed_lines(repository, parent.patch, patch)
         files = {name for name, _ in lines}
-        for attempt in reversed(self._attempts):
+        for attempt in self._list_others(parent):
             is_fixed = attempt.status == "failed" and attempt.patch != patch
             if files & set(attempt.files) and not is_fixed:
                 old, new = map(repository.write_tree, self.read(attempt))
@@ -168,108 +266,143 @@ class Edits:
                     return attempt
         return None
 
-    def find_present(self, tries: Sequence[Attempt]) -> Attempt:
-        """Returns the last of `tries` whose edit is still in the working tree.
+    def prepare_undo(self, undone: Sequence[Attempt], target: Attempt) -> Undo:
+        """Returns the `Undo` that takes some tries' edits out of the working tree.
 
-        An edit counts as present if one of its files is closer to the edited version
-        than to the version before. If no edit is present, the result is the first try.
+        The user's other work stays. A file in which that work overlaps the edits is
+        left as it is, with a warning.
+
+        Args:
+            undone: the tries, in the order in which they ran.
+            target: the try to whose code the undo leads. If it does not precede them
+                all, its own edits are applied too.
         """
-        for attempt in reversed(tries):
-            edit = self.read(attempt)
-            names = _list_edited(edit)
-            current = self._read_working_tree(names)
-            for name in names:
-                versions = [edit.before[name], edit.after[name]]
-                entry = current.get(name, "")
-                closest = merging.find_closest(self._repository, versions, entry)
-                if closest == edit.after[name]:
-                    return attempt
-        return tries[0]
-
-    def _read_working_tree(self, names: Sequence[str]) -> Entries:
-        present = [name for name in names if (self.root / name).is_file()]
-        return self._repository.hash_files(self.root, present)
-
-    def prepare_undo(self, source: Attempt, target: Attempt) -> Undo:
-        """Returns the `Undo` that takes the working tree from try `source` to `target`.
-
-        Its command reverts the edits that only `source` and its ancestors have, and
-        applies those that only `target` and its ancestors have. The user's other work
-        stays. A file in which that work overlaps the edits is left as it is, with a
-        warning.
-        """
-        repository = self._repository
-        old = list_lineage(self._attempts, source.n)
-        new = list_lineage(self._attempts, target.n)
-        undone = [self.read(attempt) for attempt in old if attempt not in new]
-        steps = [Edit(edit.after, edit.before) for edit in undone]
-        steps += [self.read(attempt) for attempt in reversed(new) if attempt not in old]
-        names = sorted({name for step in steps for name in _list_edited(step)})
+        source = undone[0]
+        shared = list_lineage(self._attempts, source.n)
+        added = [a for a in list_lineage(self._attempts, target.n) if a not in shared]
+        edits = [self.read(attempt).reverse() for attempt in reversed(undone)]
+        edits += [self.read(attempt) for attempt in reversed(added)]
+        steps = [part for edit in edits for part in edit.split()]
+        current = self._read_working_tree(steps)
+        merge = self._merger.apply_edits(current, steps, self._read_code(target.patch))
+        skipped = sorted({*merge.conflicts, *merge.overlaps})
+        warnings = [
+            f"your later edits of {name} overlap those of try {source.n}, so undo that "
+            "file by hand"
+            for name in skipped
+        ]
+        merged = merge.files | {name: current.get(name, "") for name in skipped}
+        names = _list_changes(current, merged)
         if not names:
-            return Undo("", "", [])
-        current = self._read_working_tree(names)
-        tried = self._read_code(source.patch)
-        merged = dict(current)
-        warnings = []
-        for name in names:
-            entry = self._replay_steps(name, current.get(name, ""), steps)
-            if entry is None:
-                warnings.append(
-                    f"your later edits of {name} overlap those of try {source.n}, so "
-                    "undo that file by hand"
-                )
-            else:
-                merged[name] = entry
-        before, after = map(repository.write_tree, (current, merged))
+            return Undo("", "", warnings)
+        before, after = map(self._repository.write_tree, (current, merged))
         label = f"{source.arm}-{before[:8]}-{after[:8]}"
         command = working_tree.write_restore_patch(
-            repository, self.root, before, after, label
+            self._repository, self.root, before, after, label
         )
         if len(names) > 1 or source.settings:
             warnings.append(
                 f"`restore` undoes the changes of {', '.join(names)}; to keep one, "
                 "append --exclude=FILE to it, and commit that file"
             )
-        workspace = self.context.workspace
-        copy = workspace.root / "restore" / source.arm
+        copy = self.context.workspace.root / "restore" / source.arm
         copy.mkdir(parents=True, exist_ok=True)
-        for name in tried.keys() & names:
+        for name in current.keys() & names:
             (copy / name).parent.mkdir(parents=True, exist_ok=True)
-            (copy / name).write_bytes(repository.read_blob(tried[name]))
+            (copy / name).write_bytes(self._repository.read_blob(current[name]))
         return Undo(command, str(copy), warnings)
 
-    def _replay_steps(self, name: str, entry: str, steps: Sequence[Edit]) -> str | None:
-        """Returns a file after successive edits, or None on a conflict."""
-        steps = [step for step in steps if name in _list_edited(step)]
-        # The user may have taken some of the steps already.
-        versions = [*(step.before[name] for step in steps), steps[-1].after[name]]
-        start = versions.index(merging.find_closest(self._repository, versions, entry))
-        for step in steps[min(start, len(steps) - 1) :]:
-            merged = merging.merge_entries(
-                self._repository, entry, step.before[name], step.after[name]
-            )
-            if merged is None:
-                return None
-            entry = merged
-        return entry
+    def deliver(self, winner: Attempt) -> Delivery:
+        """Takes other tries' edits out of the working tree, and brings in the winner's.
 
-    def isolate(self, attempt: Attempt, parent: Entries) -> Entries:
-        """Returns the files `parent` with only the edit of the try `attempt` applied.
-
-        The user's other changes, which merely ran along with that try, are left out. A
-        file stays as it is in `parent` if the edit cannot be separated from them.
+        Raises:
+            ToolError: the user's own edits allow only a part of that. No file is then
+                changed.
         """
+        repository = self._repository
+        others = self._list_others(winner)
+        doubtful = [attempt for attempt in others if not self._is_known(attempt)]
+        steps = [self.read(a).reverse() for a in others if a not in doubtful]
+        needed = self._list_needed(winner)
+        steps += self._list_steps_to(winner, needed)
+        # A file that the winner has changed returns, as after `git clean`.
+        changed = self._compare("none", winner.patch).select(needed).after
+        absent = [name for name in changed if not os.path.lexists(self.root / name)]
+        steps += Edit(dict.fromkeys(changed, ""), changed).select(absent).split()
+        patterns = outputs.list_patterns(self.context.events())
+        steps = [
+            step.select(n for n in step.before if not outputs.find_output(n, patterns))
+            for step in steps
+        ]
+        current = self._read_working_tree(steps)
+        goal = self._read_code(winner.patch)
+        merge = self._merger.apply_edits(current, steps, goal)
+        if merge.conflicts:
+            stash = ["git", "-C", str(self.root), "stash", "-u", "--", *merge.conflicts]
+            raise ToolError(
+                f"your own edits of {', '.join(merge.conflicts)} overlap a try's, so "
+                f"nothing was changed; set them aside with `{shlex.join(stash)}`, or "
+                "edit those lines by hand, and repeat the command"
+            )
+        old, new = map(repository.write_tree, (current, merge.files))
+        label = f"apply-{new[:12]}-{old[:12]}"
+        undo = working_tree.write_restore_patch(repository, self.root, new, old, label)
+        if undo:
+            apply = ["apply", "--whitespace=nowarn"]
+            repository.git(apply, text=repository.diff(old, new), folder=self.root)
+        warnings = [
+            f"your own edits of {name} overlap a try's, so those lines were left alone"
+            for name in merge.overlaps
+        ]
+        if doubtful and (command := self.prepare_undo(doubtful[::-1], winner).command):
+            warnings.append(
+                "the working tree has changes that another try ran. They stay, since "
+                f"they may be your other work; `{command}` undoes them"
+            )
+        return Delivery(_list_changes(current, merge.files), undo, warnings)
+
+    def _list_others(self, target: Attempt) -> list[Attempt]:
+        """Returns the tries that `target` does not build on, the latest first."""
+        lineage = list_lineage(self._attempts, target.n)
+        return [a for a in reversed(self._attempts) if a not in lineage and a.files]
+
+    def _is_known(self, attempt: Attempt) -> bool:
+        """Returns whether a try's edit is known to be free of the user's other work."""
+        if not self._runs_working_tree:
+            return True
         edit = self.read(attempt)
-        code = dict(parent)
-        for name in _list_edited(edit):
-            merged = self._replay_steps(name, parent.get(name, ""), [edit])
-            if merged is not None:  # otherwise the two cannot be told apart
-                code[name] = merged
-        return {name: entry for name, entry in code.items() if entry}
+        plan = self._read_plan(attempt)
+        return self._omit_unread(edit, plan, bool(attempt.settings)) is not None
+
+    def _list_needed(self, winner: Attempt) -> set[str]:
+        """Returns the files whose changes the winner's score may depend on."""
+        lineage = list_lineage(self._attempts, winner.n)
+        names = {name for attempt in lineage for name in attempt.files}
+        if not self._runs_working_tree:
+            return names
+        # Like git, the merge deletes no untracked file.
+        names &= self._tracked | self._read_code(winner.patch).keys()
+        accessed = self._list_accessed(map(self._read_plan, lineage))
+        if accessed is None or self._config.suffix != ".toml":
+            return names
+        return names & accessed
+
+    def _list_steps_to(self, target: Attempt, names: Collection[str]) -> list[Edit]:
+        """Returns the edits of some files that lead from the baseline to `target`.
+
+        They include the untracked and unread changes, since a later try may need them.
+        """
+        steps = []
+        for attempt in reversed(list_lineage(self._attempts, target.n)[:-1]):
+            parent = self._attempts[attempt.parent or 0]
+            changes = self._compare(parent.patch, attempt.patch)
+            edit = Edit(changes.before | self.read(attempt).before, changes.after)
+            steps += edit.select(names).split()
+        return steps
 
 
-def _list_edited(edit: Edit) -> list[str]:
-    return list(compare_entries(edit.before, edit.after))
+def _list_changes(old: Entries, new: Entries) -> list[str]:
+    return [n for n in sorted(old | new) if old.get(n, "") != new.get(n, "")]
 
 
 def _name_record(n: int, patch: str) -> str:

@@ -23,19 +23,14 @@ from jaxlab.research.experimentation import (
     written_program,
 )
 from jaxlab.research.experimentation.program_schema import load_program
-from jaxlab.research.patching import merging, outputs, untracked, working_tree
-from jaxlab.research.patching.repository import (
-    BASE,
-    Entries,
-    Repository,
-    compare_entries,
-)
+from jaxlab.research.patching import outputs, untracked
+from jaxlab.research.patching.repository import BASE, Repository, compare_entries
 from jaxlab.research.review import old_scores
 from jaxlab.research.statistics import analysis, history, jumps
-from jaxlab.research.statistics.attempts import Attempt, fold_attempts, list_lineage
+from jaxlab.research.statistics.attempts import Attempt, fold_attempts
 from jaxlab.research.stored_plan import StoredPlan
 from jaxlab.research.tool import Context
-from jaxlab.research.try_edits import Edits
+from jaxlab.research.try_edits import Delivery, Edits
 from jaxlab.research.types import ToolError
 from jaxlab.system.files import write_text
 
@@ -62,10 +57,10 @@ def apply_try(context: Context, n: int | None) -> Json:
         warnings = [program_export.UNREVIEWED]
     else:
         script = _locate_script(context, _find_start_folder(context, plan, winner))
-        changed, undo = _merge_code(context, attempts, winner)
-        delivery = {"changed_files": changed, "undo": undo}
+        merge = _merge_code(context, attempts, winner)
+        delivery = {"changed_files": merge.changed_files, "undo": merge.undo}
         delivery |= _write_script(context, plan, winner.arm, title, script)
-        warnings = []
+        warnings = merge.warnings
     return {
         "try": winner.n,
         "idea": winner.idea,
@@ -226,10 +221,10 @@ def _find_start_folder(context: Context, plan: StoredPlan, winner: Attempt) -> P
 
 def _merge_code(
     context: Context, attempts: Sequence[Attempt], winner: Attempt
-) -> tuple[list[str], str]:
-    """Returns the files that the merge changed, and the command that undoes it."""
+) -> Delivery:
+    """Brings the winner's code into the working tree."""
     if all(attempt.patch == "none" for attempt in attempts):
-        return [], ""
+        return Delivery([], "", [])
     if "snapshot" in context.options:
         root = tree_tries.find_root(context)
     else:
@@ -237,44 +232,7 @@ def _merge_code(
             context, improvement.read_goal(context)["config"]
         )
     improvement.update_repository(context)
-    repository = Repository(context.workspace)
-    patterns = outputs.list_patterns(context.events())
-    trees = {}
-    for patch in dict.fromkeys(attempt.patch for attempt in attempts):
-        entries = repository.read_tree(repository.apply(patch))
-        trees[patch] = {
-            name: entry
-            for name, entry in entries.items()
-            if not outputs.find_output(name, patterns)
-        }
-    tries = [trees[attempt.patch] for attempt in attempts]
-    if "snapshot" in context.options:
-        tries = _omit_other_work(Edits(context, root), tries, winner)
-    return merging.merge_try(repository, root, tries, tries[winner.n])
-
-
-def _omit_other_work(
-    edits: Edits, tries: list[Entries], winner: Attempt
-) -> list[Entries]:
-    """Returns each try's files as the merge of the winner should see them.
-
-    A try runs the whole working tree, so its files may include unrelated work of the
-    user's, which the merge must not revert. So each try outside the winner's lineage is
-    reduced to its own edit. The result has only the files that those edits or the
-    winner change, and no untracked file that the winner lacks.
-    """
-    attempts = fold_attempts(edits.context.events())
-    lineage = list_lineage(attempts, winner.n)
-    tries = list(tries)
-    names = set()
-    for attempt in (a for a in attempts if a not in lineage):
-        parent = tries[attempt.parent or 0]
-        tries[attempt.n] = edits.isolate(attempt, parent)
-        names.update(compare_entries(parent, tries[attempt.n]))
-    names.update(compare_entries(tries[0], tries[winner.n]))
-    # Like git, the merge deletes no untracked file.
-    names &= working_tree.list_tracked(edits.root) | tries[winner.n].keys()
-    return [{name: code[name] for name in names & code.keys()} for code in tries]
+    return Edits(context, root).deliver(winner)
 
 
 def _format_set_aside(

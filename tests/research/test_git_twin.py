@@ -24,9 +24,11 @@ FILES = {
     **dict.fromkeys(PARTS, "500\n1\n2\n3\n4\n5\n"),
 }
 CHORES = [
+    "echo '# {n}' >> plot.py",
     "echo '# {n}' >> scratch.py",
     "echo {n} >> notes.md",
     "echo '# Plot {n}' >> plot.py && GIT commit -qm Plot plot.py",
+    "git restore plot.py",
     "rm -f scratch.py",
 ]
 
@@ -61,7 +63,7 @@ def test_drawn_tries_leave_the_files_as_git_does(make_project, tmp_path, seed):
         result = verbs.try_(study, f"Idea {n}.", {"x": new_x})
         assert result["kept"] == (step < 0)
         x = new_x if result["kept"] else x
-        shell(f"git -C {twin} {'add -u' if result['kept'] else 'restore .'}")
+        shell(f"git -C {twin} {'add' if result['kept'] else 'restore'} 'part*'")
         for chore in rng.sample(CHORES, 2):
             type_in_both(chore.format(n=-n))
         if n == 4:  # a later edit of a file that the try may have changed
@@ -90,7 +92,7 @@ def test_restore_undoes_all_tracked_files_and_keeps_an_untracked_one(make_projec
 
 
 def test_a_file_that_the_user_excludes_and_commits_stays(make_project):
-    study = make_project(FILES)
+    study = make_project(FILES | {"fit.py": f"import plot\n{FIT}"})
     verbs.open(study, "fit.toml")
     shell("echo '# Mine' > plot.py")
     edit("500", "600", "part0.cfg")
@@ -100,3 +102,48 @@ def test_a_file_that_the_user_excludes_and_commits_stays(make_project):
     assert verbs.apply(study)["changed_files"] == []
     assert "restore" not in verbs.try_(study, "Also worse.", {"x": 1})
     assert Path("plot.py").read_text() == "# Mine\n"
+    shell(f"echo '# More' >> plot.py && {GIT} commit -qam More")
+    assert verbs.apply(study)["changed_files"] == []
+
+
+@pytest.mark.slow
+def test_without_a_record_of_reads_apply_undoes_only_a_single_change(make_project):
+    study = make_project(FILES | {"fit.py": f"import os\nos.system('git diff')\n{FIT}"})
+    verbs.open(study, "fit.toml")
+    edit("500", "600", "part0.cfg")
+    verbs.try_(study, "Worse.")
+    assert verbs.apply(study)["changed_files"] == ["part0.cfg"]
+    shell("echo '# Mine' > plot.py")
+    verbs.try_(study, "Also worse.", {"x": 1})
+    applied = verbs.apply(study)
+    assert applied["changed_files"] == []
+    shell(applied["warnings"][0].split("`")[1])
+    assert shell("git status --short") == "?? run_a.sh\n"
+
+
+@pytest.mark.slow
+def test_restore_returns_to_the_users_last_version_of_a_line(make_project):
+    study = make_project(FILES)
+    edit("5\n", "uncommitted\n", "part0.cfg")
+    verbs.open(study, "fit.toml")
+    edit("500", "600", "part0.cfg")
+    edit("500", "510", "part1.cfg")
+    shell(f"{GIT} commit -qm Mine part1.cfg")
+    edit("510", "600", "part1.cfg")
+    shell(verbs.try_(study, "Worse.")["restore"])
+    assert Path("part0.cfg").read_text() == "500\n1\n2\n3\n4\nuncommitted\n"
+    assert Path("part1.cfg").read_text() == "510\n1\n2\n3\n4\n5\n"
+
+
+@pytest.mark.slow
+def test_a_discarded_try_may_share_a_line_with_the_winner(make_project):
+    study = make_project(FILES)
+    verbs.open(study, "fit.toml")
+    for level in (600, 400):
+        Path("part0.cfg").write_text(f"{level}\n1\n2\n3\n4\nshared\n")
+        verbs.try_(study, f"Level {level}.")
+    edit("\n1\n", "\nmine\n", "part0.cfg")
+    assert verbs.apply(study)["changed_files"] == []
+    edit("\nmine\n", "\n1\n", "part0.cfg")
+    verbs.apply(study, 1)
+    assert Path("part0.cfg").read_text() == "600\n1\n2\n3\n4\nshared\n"

@@ -4,8 +4,9 @@ It is started as `python -I -S worker.py RUN_FOLDER` in its own session, so it o
 the driver and may import only the standard library. The folder's `spec.json` gives the
 command, limits, GPUs and `links` to inputs, and may give a second command, `score`,
 whose metrics count instead. A program that runs `in_place`, in the folder's `tree`, may
-not change the `guarded` files; `outputs.json` lists those that it wrote. `result.json`
-is written atomically when the run and all processes that it started are over:
+not change the `guarded` files; `outputs.json` lists those that it wrote, and
+`accessed.json` those that it read, if that is known. `result.json` is written
+atomically when the run and all processes that it started are over:
 
     status    done, failed, diverged, timeout or cancelled
     reason    one line, for any status but done
@@ -153,8 +154,10 @@ def main(folder: Path, start: Callable[..., Any] = start) -> None:
     _set_environment(spec)
     _prctl(_PR_SET_CHILD_SUBREAPER, 1)  # orphans and daemons remain its descendants
     reads = spec.get("reads")
+    (folder / "accessed.json").unlink(missing_ok=True)  # of an interrupted attempt
     _remove_metrics(folder, spec)  # the project may hold those of an earlier run
     copied_files = _list_files(folder / "tree")
+    watched = _clear_access_times(copied_files)
     guarded = {name: _read_version(name) for name in spec.get("guarded", ())}
     stored = {name: _read_version(name) for name in spec.get("stored_outputs", ())}
     extra: dict[str, Any] = {}
@@ -176,6 +179,8 @@ def main(folder: Path, start: Callable[..., Any] = start) -> None:
     if signals:
         verdict = "cancelled", f"stopped by {signal.Signals(signals[0]).name}"
     usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    if accessed := _list_accessed(folder / "tree", watched):
+        (folder / "accessed.json").write_text(json.dumps(accessed))
 
     metrics_status = None
     if reads:
@@ -261,6 +266,36 @@ def _list_files(folder: Path) -> set[tuple[Path, int]]:
     """Returns each file and symbolic link with its modification time."""
     paths = (p for p in folder.rglob("*") if p.is_symlink() or p.is_file())
     return {(path, path.lstat().st_mtime_ns) for path in paths}
+
+
+def _clear_access_times(files: set[tuple[Path, int]]) -> list[Path]:
+    """Sets the access time of files to zero, and returns them; none if that fails.
+
+    A file system mounted with `relatime`, as is usual, then records the next read.
+    """
+    paths = {path: mtime for path, mtime in files if not path.is_symlink()}
+    try:
+        for path, mtime in paths.items():
+            os.utime(path, ns=(0, mtime))
+    except OSError:
+        return []
+    return list(paths)
+
+
+def _list_accessed(tree: Path, cleared: list[Path]) -> list[str]:
+    """Returns the files that a run has read or removed; none if that is unknown."""
+    read = []
+    removed = []
+    for path in cleared:
+        try:
+            if path.stat().st_atime_ns:
+                read.append(path)
+        except OSError:
+            removed.append(path)
+    # Some file systems record no reads, and a tracker's `git diff` reads every file.
+    if not read or tree / ".git/index" in read:
+        return []
+    return sorted(str(path.relative_to(tree)) for path in read + removed)
 
 
 def _read_version(name: str) -> tuple[int, int] | None:

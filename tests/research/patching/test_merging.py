@@ -2,7 +2,7 @@
 
 import pytest
 
-from jaxlab.research.patching.merging import merge_try
+from jaxlab.research.patching.merging import Edit, Merger
 from jaxlab.research.patching.repository import Repository
 from jaxlab.research.storage.workspace import open_workspace
 
@@ -24,7 +24,10 @@ def apply_winner(folder, users_code):
         (root / "fit.py").write_text(format_code(lr, workers=1))
         tries.append(repository.hash_files(root, ["fit.py"]))
     (root / "fit.py").write_text(users_code)
-    merge_try(repository, root, tries, winner=tries[1])
+    files = repository.hash_files(root, ["fit.py"])
+    merge = Merger(repository).apply_edits(files, [Edit(*tries)], goal=tries[1])
+    (root / "fit.py").write_bytes(repository.read_blob(merge.files["fit.py"]))
+    return merge
 
 
 def test_edit_of_another_line_is_kept(tmp_path):
@@ -33,5 +36,6 @@ def test_edit_of_another_line_is_kept(tmp_path):
 
 
 def test_later_edit_of_the_winners_line_is_kept(tmp_path):
-    apply_winner(tmp_path, format_code(lr=3, workers=1))
+    merge = apply_winner(tmp_path, format_code(lr=3, workers=1))
+    assert (merge.conflicts, merge.overlaps) == ([], ["fit.py"])
     assert (tmp_path / "project/fit.py").read_text() == format_code(lr=3, workers=1)
