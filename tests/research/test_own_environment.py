@@ -1,17 +1,18 @@
 """A project with an environment of its own, which lacks jaxlab."""
 
 import os
+import subprocess
 import venv
 from pathlib import Path
 
 import pytest
 
 from jaxlab.research import verbs
-from jaxlab.research.experimentation import code_tools, preregistration, runner
+from jaxlab.research.experimentation import arms, code_tools, preregistration, runner
 from jaxlab.research.patching import sandbox
 from jaxlab.research.statistics import analysis
 from jaxlab.research.types import ToolError
-from tests.research.support.projects import describe_program
+from tests.research.support.projects import describe_program, read_files
 from tests.research.support.solver import install
 from tests.research.support.study import study
 
@@ -21,6 +22,10 @@ import model, solver
 assert not importlib.util.find_spec("jaxlab") and not importlib.util.find_spec("numpy")
 assert "/tree" in model.__file__, "it must come from the run's copy"
 print("loss=", model.LEVEL * (1 + math.sin(int(sys.argv[1]) - 1) / 100) + solver.ERROR)
+"""
+INSTALLER = """
+import pathlib, sysconfig
+pathlib.Path(sysconfig.get_path("purelib"), "solver.py").write_text("ERROR = 5")
 """
 FINDER = """
 import importlib.util, sys
@@ -82,6 +87,48 @@ def test_a_gain_is_confirmed_in_the_activated_environment(make_project, monkeypa
     Path("lib/model.py").write_text("LEVEL = 90\n")
     assert verbs.try_(folder, "Lower the level.")["candidate"]["score"] == 100
     assert verbs.confirm(folder)["confirmed"]
+
+
+@pytest.mark.parametrize(
+    ("env", "launcher"),
+    [
+        (".venv", ".venv/bin/install && .venv/bin/python"),
+        (".venv", ". .venv/bin/activate && install && python"),
+        ("../env", "install && python"),
+        ("../env", '"$VIRTUAL_ENV/bin/install" && python'),
+    ],
+)
+def test_a_launcher_installs_for_its_run_alone(
+    make_project, monkeypatch, env, launcher
+):
+    folder = create_project(make_project, "sh launch.sh", env)
+    env = Path(env).resolve()
+    if not env.is_relative_to(Path.cwd()):
+        monkeypatch.setenv("PATH", str(env / "bin"), prepend=os.pathsep)
+        monkeypatch.setenv("VIRTUAL_ENV", str(env))
+        folder = folder.with_name("a study")  # no shebang can name this path
+    Path("launch.sh").write_text(f'{launcher} "$@"')
+    (env / "bin/install").write_text(f"#!{env}/bin/python\n{INSTALLER}")
+    (env / "bin/install").chmod(0o755)
+    monkeypatch.setenv("PYTHONDONTWRITEBYTECODE", "1")
+    before = read_files(env)
+    assert verbs.open(folder, "fit.toml")["baseline"]["score"] == 105
+    assert read_files(env) == before
+
+
+def test_a_trainer_does_not_search_the_folders_of_the_calling_program(
+    make_project, monkeypatch
+):
+    files = {
+        "tools/json.py": "raise SystemExit('shadowed')",
+        "trainer.py": "import json",
+    }
+    tree = make_project(files).parents[1]
+    monkeypatch.syspath_prepend(tree / "tools")
+    snapshot = {"root": str(tree), "tree": str(tree)}
+    resolved = {"snapshot": snapshot}
+    launch = arms._launch_in_copy(resolved, tree / "trainer.py", {}, tree, tree, [])
+    assert subprocess.run(launch["command"]).returncode == 0
 
 
 @pytest.mark.slow

@@ -194,9 +194,16 @@ def test_a_models_patch_writes_its_copy_but_not_the_measures(make_project, name)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("has_environment", [True, False])
+@pytest.mark.parametrize(
+    ("command", "has_environment"),
+    [
+        ("uv run fit.py", True),
+        ("uv run fit.py", False),
+        ("sh -c 'uv sync && uv run fit.py' sh", True),
+    ],
+)
 def test_uv_run_imports_the_try_and_leaves_the_environment(
-    make_project, monkeypatch, tmp_path, has_environment
+    make_project, monkeypatch, tmp_path, command, has_environment
 ):
     # uv creates a project's environment only from a Python outside any environment.
     monkeypatch.setenv("PATH", os.path.join(sys.base_prefix, "bin"), prepend=os.pathsep)
@@ -207,7 +214,7 @@ def test_uv_run_imports_the_try_and_leaves_the_environment(
     monkeypatch.setenv("UV_CACHE_DIR", str(tmp_path / "cache"))
     monkeypatch.delenv("VIRTUAL_ENV", raising=False)
     files = {
-        "fit/fit.toml": describe_program("uv run fit.py", "seed = false"),
+        "fit/fit.toml": describe_program(command, "seed = false"),
         "fit/fit.py": "from demo import model\nprint('loss=', model.LOSS)",
         "src/demo/model.py": "LOSS = 1.0\n",
         ".gitignore": "__pycache__\n",

@@ -26,6 +26,7 @@ from jaxlab.research.experimentation import (
     program_schema,
     project_code,
     snapshots,
+    virtualenvs,
     written_program,
 )
 from jaxlab.research.experimentation.environment import (
@@ -236,6 +237,8 @@ def _fill_tree(
         repository.make_checkout(tree)
         inputs += program_inputs.list_declared(resolved)
     readable = untracked.copy_inputs(root, tree, inputs, "sandboxed" in resolved)
+    if resolved["program"] and "sandboxed" not in resolved:
+        virtualenvs.relink_environments(tree, untracked.list_inputs(root, inputs))
     return [*readable, repository.path]
 
 
@@ -253,8 +256,9 @@ def _rescoring_spec(
         repository = snapshots.open_repository(Workspace(folder.parents[1]), snapshot)
         original = snapshot | {"tree": str(repository.ensure_tree("none", []))}
         changed = snapshot | {"tree": str(tree)}
-        scorer_prefix = import_prefix(original, sys.path, is_program=False)
-        model_prefix = import_prefix(changed, sys.path, is_program=False)
+        searched = libraries.read_search_path(Path(snapshot["root"]))
+        scorer_prefix = import_prefix(original, searched, is_program=False)
+        model_prefix = import_prefix(changed, searched, is_program=False)
     elif tree:
         inputs = untracked.link_untracked(Path(resolved["change"]["root"]), tree)
         inputs.append(package.PACKAGE)
@@ -302,6 +306,7 @@ def _launch_in_copy(
     root = Path(project["root"])
     program = resolved.get("program")
     shared_tree = None if "snapshot" in resolved else tree
+    is_sandboxed = shared_tree is not None or "sandboxed" in resolved
     readable = [*inputs, *_absolute_paths(config)]
     if program:
         launch, data = _launch_program(program, project, config, folder, tree)
@@ -322,19 +327,21 @@ def _launch_in_copy(
         pythons = libraries.find_pythons(words, folders)
         searched = [path for python in pythons for path in python.search_path]
         prefix = import_prefix(copy, searched, is_program=True)
-        prefix += libraries.protect_environment(words, folders)
+        prefix += libraries.skip_uv_sync(words, folders)
+        if not is_sandboxed:  # the sandbox lets it only read the user's environments
+            prefix += virtualenvs.redirect_variables(tree)
         readable += libraries.find_executables(words, folders)
         readable.append(root / "pyproject.toml")  # uv reads those around its project
         readable += [path for python in pythons for path in python.list_runtime_paths()]
     else:
-        prefix = import_prefix(copy, sys.path, is_program=trainer != TRAINER)
+        searched = libraries.read_search_path(root)
+        prefix = import_prefix(copy, searched, is_program=trainer != TRAINER)
     command = [*prefix, *launch["command"]]
     if shared_tree:
         command = patches.sandboxed_command(command, tree, folder / "work", readable)
     elif "sandboxed" in resolved:
         (home := folder / "home").mkdir(exist_ok=True)
         command = patches.sandboxed_command(command, tree, home, readable, [tree])
-    is_sandboxed = shared_tree is not None or "sandboxed" in resolved
     return launch | {"command": command, "sandboxed": is_sandboxed}
 
 
@@ -485,7 +492,8 @@ def _resolve_in_copy(
         path = tree / path.relative_to(snapshot["root"])
         if not is_program:  # a config may import or name ignored files
             untracked.link_untracked(Path(snapshot["root"]), tree)
-            prefix = import_prefix(snapshot, sys.path, is_program=False)
+            searched = libraries.read_search_path(Path(snapshot["root"]))
+            prefix = import_prefix(snapshot, searched, is_program=False)
     if is_program:
         resolved = _resolve_program(arm, path, added, is_verb)
         if (snapshot or {}).get("out_is_cwd") or options.get("out_is_cwd"):

@@ -12,6 +12,7 @@ import os
 import re
 import shutil
 import subprocess
+import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -70,13 +71,12 @@ def _list_environments(folders: Sequence[Path]) -> list[Path]:
     return [folder / name for folder in folders]
 
 
-def protect_environment(words: Sequence[str], folders: Sequence[Path]) -> list[str]:
-    """Returns the variables that keep `uv run` from changing the user's environment.
+def skip_uv_sync(words: Sequence[str], folders: Sequence[Path]) -> list[str]:
+    """Returns the variables with which `uv run` uses the user's packages as they are.
 
-    Otherwise uv would install the run's copy of the project into that virtual
-    environment. If the user has no environment, the result is empty, and uv creates one
-    in the run's copy. `words` is the command, and `folders` are the folders that may
-    hold an environment.
+    Otherwise uv would install all of them again for each run. If the user has no
+    environment, the result is empty, and uv creates one in the run's copy. `words` is
+    the command, and `folders` are the folders that may hold an environment.
     """
     is_shared = os.path.isabs(os.environ.get("UV_PROJECT_ENVIRONMENT", ""))
     is_shared = is_shared or any(map(Path.exists, _list_environments(folders)))
@@ -112,6 +112,15 @@ def find_pythons(words: Sequence[str], folders: Sequence[Path]) -> list[Python]:
         for path in paths
         if _PYTHON.fullmatch(path.name)
     ]
+
+
+def read_search_path(project: Path) -> Sequence[str]:
+    """Returns the module search path with which a new process of this Python starts.
+
+    Unlike `sys.path`, it lacks the folders that the calling program has added.
+    """
+    python = Path(sys.executable)
+    return _probe(python, project, python.stat().st_mtime_ns).search_path
 
 
 def _read_shebang(path: Path) -> list[str]:

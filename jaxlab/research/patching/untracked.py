@@ -82,7 +82,7 @@ def copy_inputs(
 
 def is_virtualenv(path: Path) -> bool:
     """Returns whether a folder is a Python environment."""
-    return (path / "pyvenv.cfg").exists()
+    return os.path.exists(path / "pyvenv.cfg")  # also False if it is unreadable
 
 
 def can_copy(path: Path) -> bool:
