@@ -15,6 +15,7 @@ from jaxlab.research.study import replay, resume, run, say
 from jaxlab.research.types import Budget
 from jaxlab.research.writeup.partial_report import PARTIAL_NOTICE
 from tests.research.support import shortcuts
+from tests.research.support.projects import describe_program
 from tests.research.support.runs import (
     QUESTION,
     assert_verifies,
@@ -25,6 +26,7 @@ from tests.research.support.runs import (
     started_runs,
     text_of,
 )
+from tests.research.support.study import repository
 from tests.support.cases import campaign_except
 from tests.support.fork_server import start_forked
 
@@ -276,6 +278,32 @@ def test_config_that_vanishes_after_the_pilot_needs_the_user(tmp_path):
     hidden.rename(config)
     assert resume(tmp_path / "ws", say=quiet).code == 0
     assert (tmp_path / "ws/plans/2.json").exists()
+
+
+@pytest.mark.slow
+def test_a_resumed_study_whose_runs_cannot_start_has_no_paper(tmp_path, monkeypatch):
+    launcher = tmp_path / "launch"
+    launcher.write_text("#!/bin/sh\necho loss=$2.$4\n")
+    launcher.chmod(0o755)
+    files = {"fit.toml": describe_program(str(launcher), "fields.x = 1")}
+    monkeypatch.chdir(repository(tmp_path / "project", files))
+    study = tmp_path / "ws"
+
+    def exit_after_pilot(line):
+        if "follow_up" in line and started_runs(study):
+            raise SystemExit
+
+    with pytest.raises(SystemExit):
+        run(
+            "sweep x over 1, 2 of fit.toml",
+            study,
+            options={"seeds": 3},
+            say=exit_after_pilot,
+        )
+    launcher.unlink()
+    outcome = resume(study, say=quiet)
+    assert outcome.code == 4 and "all its runs failed" in outcome.why
+    assert not (study / "paper/paper.pdf").exists()
 
 
 HOSTILE = (
