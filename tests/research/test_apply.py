@@ -8,7 +8,9 @@ import pytest
 
 from jaxlab.commands import research as command
 from jaxlab.errors import UserError
-from jaxlab.research import verbs
+from jaxlab.research import improvement, verbs, winner
+from jaxlab.research.experimentation import code_tools
+from jaxlab.research.patching import sandbox
 from tests.research.support.projects import (
     GIT,
     PYTHON,
@@ -18,6 +20,7 @@ from tests.research.support.projects import (
     shell,
 )
 from tests.research.support.runs import edit
+from tests.research.support.study import study as open_study
 from tests.support.cases import campaign
 
 pytestmark = [pytest.mark.slow, pytest.mark.requires("scipy", "matplotlib", "typst")]
@@ -179,3 +182,23 @@ def test_a_workspace_that_is_a_project_is_not_hidden_from_git(make_project):
     make_project(FILES)
     verbs.open(".", "fit.toml")
     assert not Path(".gitignore").exists()
+
+
+@pytest.mark.skipif(bool(sandbox.check()), reason="no sandbox here")
+def test_a_patch_of_the_agents_is_applied_and_taken_out_again(make_project):
+    folder = make_project(FILES)
+    toml = str(Path("fit.toml").absolute())
+    edits = [
+        {"file": "model.py", "old": "A = 5", "new": "from extra import A"},
+        {"file": "extra.py", "old": "", "new": "A = 1\n"},
+    ]
+    with open_study(folder, configs=[toml]) as context:
+        improvement.open_goal(context, toml)
+        proposal = code_tools.propose_patch(context, "A lower A.", [], edits, of=toml)
+        improvement.try_change(context, "A lower A.", {"x": 2}, proposal.value["patch"])
+        edit("The end", "My remark", "model.py")
+        for attempt, score in (1, 8), (0, 13):  # the agents start with seed 0
+            applied = winner.apply_try(context, attempt)
+            assert applied["changed_files"] == ["extra.py", "model.py"]
+            assert score_by_hand(applied["command"]) == score
+    assert "My remark" in Path("model.py").read_text()

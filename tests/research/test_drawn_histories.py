@@ -126,12 +126,14 @@ class History:
         if self.rng.random() < 0.3:
             shell(f"{GIT} commit -qam Keep --allow-empty")
 
-    def discard(self):
+    def discard_and_restore(self):
         attempt, result = self.make_try(is_kept=False)
-        if self.rng.random() < 0.5:
-            shell(result.get("restore", "true"))
-        else:
-            verbs.apply(self.study)
+        shell(result.get("restore", "true"))
+        assert self.merge("revert", [attempt])
+
+    def discard_and_apply(self):
+        attempt, _ = self.make_try(is_kept=False)
+        verbs.apply(self.study)
         assert self.merge("revert", [attempt])
 
     def go_back_and_return(self):
@@ -173,9 +175,10 @@ def test_a_drawn_history_leaves_the_files_as_git_does(make_project, tmp_path, se
     study = make_project(FILES)
     history = History(study, shutil.copytree(Path.cwd(), tmp_path / "twin"), rng)
     verbs.open(study, "fit.toml")
-    steps = [history.keep, history.discard, history.go_back_and_return, history.retract]
+    steps = [history.keep, history.discard_and_restore, history.discard_and_apply]
+    steps += [history.go_back_and_return, history.retract]
     if seed > 1:  # a campaign's histories are longer
-        steps += rng.choices(steps[:2], k=3) + rng.choices(steps, k=3)
+        steps += rng.choices(steps[:3], k=3) + rng.choices(steps, k=2)
     rng.shuffle(steps)
     for step in (history.keep, *steps, history.end_with_a_conflict):
         step()
