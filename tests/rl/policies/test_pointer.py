@@ -197,6 +197,26 @@ def test_probabilities_of_all_actions_sum_to_one():
     assert np.asarray(scores.entropy)[rows, 2] == pytest.approx(entropy, abs=1e-4)
 
 
+def test_untrained_policy_points_everywhere_on_any_seed():
+    """Each quarter of the screen's width is a button, as in `ScreenAdapter`."""
+    space = observation_space(64, 64, WORDS, 32, 64)
+    policy = PointerPolicy(cell=8, stride=4).build(space)
+    score = jax.jit(policy.score)
+    tiles = np.random.default_rng(0).integers(0, 256, (4, 4, 3), np.uint8)
+    images = np.repeat(tiles.repeat(16, 0).repeat(16, 1)[None], 64, 0)
+    cells = len(Kind) + np.arange(64)
+    clicks = np.array([(Kind.CLICK, cell, -1) for cell in cells], np.int32)
+    drags = np.array([(Kind.DRAG, cells[0], cell) for cell in cells], np.int32)
+    for seed, words in itertools.product(range(6), (1, 32)):
+        params = policy.init(jax.random.key(seed))
+        instruction = np.zeros((64, 32), np.int32)
+        instruction[:, :words] = 2 + np.arange(words) % (WORDS - 2)
+        for position, tokens in (1, clicks), (2, drags):
+            logp = score(params, images, instruction, tokens, tokens >= 0).logp
+            quarters = np.exp(logp[:, position]).reshape(8, 4, 2).sum((0, 2))
+            assert quarters.min() > 0.125, (seed, words, position, quarters)
+
+
 @pytest.mark.parametrize("temperature", [1.0, 0.5])
 def test_act_and_score_agree(temperature):
     policy, params, act, score = build_policy()

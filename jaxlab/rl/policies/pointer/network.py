@@ -199,7 +199,9 @@ class PointerPolicy(nn.Module):
             return index_b
 
         def cell_logits(state_bd: Array, name: str) -> Array:
-            query_bd = Dense(d, name=f"{name}_place")(state_bd)
+            # A small query makes an untrained policy point at all cells about equally
+            # often. Without an expert, a skewed one may never find its first success.
+            query_bd = Dense(d, scale=0.01, name=f"{name}_place")(state_bd)
             gate_bnd = Dense(d * n, name=f"{name}_word")(state_bd).reshape(-1, n, d)
             scores_bg = jnp.einsum("bd,bgd->bg", query_bd, cells_bgd)
             gates_bnl = jnp.einsum("bnd,bld->bnl", gate_bnd, words_bld)
@@ -247,7 +249,9 @@ class PointerPolicy(nn.Module):
 
         # Score every word against every patch, then take a soft maximum per cell.
         patch_brck = Dense(c.features, name="here")(features_brcf)
-        word_blk = Dense(c.features, name="word")(embed_bld)
+        # The matches start equal. A cell's logit sums them over the words, so random
+        # ones would skew an untrained policy more, the longer its instruction is.
+        word_blk = Dense(c.features, scale=0.0, name="word")(embed_bld)
         match_brcl = jnp.einsum("brck,blk->brcl", patch_brck, word_blk)
         match_bgl = jax.nn.logsumexp(group_by_cell(match_brcl) / c.features**0.5, 2)
         match_bgl *= is_word_bl[:, None]
