@@ -201,3 +201,8 @@ Gesture = (
 def list_gestures(gesture: Gesture) -> tuple[Gesture, ...]:
     """Returns the gestures of a `Series`, or else the gesture itself."""
     return gesture.gestures if isinstance(gesture, Series) else (gesture,)
+
+
+def ends_episode(gesture: Gesture) -> bool:
+    """Returns whether the agent finishes, gives up or asks its user with a gesture."""
+    return isinstance(list_gestures(gesture)[-1], Done | Ask)

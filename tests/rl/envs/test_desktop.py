@@ -63,7 +63,7 @@ def test_display_types_any_character_and_requires_authorization(tmp_path):
     text = f"-a 'b' \"$c\" \\ ñ€漢→ß\n{non_ascii}\n"
     variables = {"HOME": str(tmp_path), "PATH": os.defpath, "LANG": "C.UTF-8"}
     with Display(400, 300) as display:
-        display.launch(["xterm", "-e", "cat > typed"], variables)
+        display.launch(["xterm", "-e", "cat > typed"], variables, cwd=tmp_path)
         before = display.screenshot()
         display.act(Type(text))
         display.act(Press(("Control_L", "d")))

@@ -72,7 +72,8 @@ class Guest(contextlib.ExitStack):
             case "/terminal":
                 return {"output": None}
             case "/setup/launch":
-                return self.display.launch(body["command"], self.variables)
+                command = body["command"]
+                return self.display.launch(command, self.variables, cwd=self.home)
             case "/execute" | "/setup/execute":
                 return self.execute(body["command"], body["shell"])
         raise NotImplementedError(path)

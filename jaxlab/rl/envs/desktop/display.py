@@ -9,7 +9,9 @@ import socket
 import struct
 import subprocess
 import time
+import warnings
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 
 import numpy as np
 
@@ -33,7 +35,7 @@ from jaxlab.rl.envs.gestures import (
 )
 from jaxlab.rl.envs.web.chromium import make_profile
 from jaxlab.system.process import read_state
-from jaxlab.system.process_tree import kill_marked, watchdog
+from jaxlab.system.process_tree import find_marked, kill_marked, watchdog
 
 PACKAGES = {
     "Xvfb": "xvfb",
@@ -51,6 +53,9 @@ _KEYMAP = """xkb_keymap {
   xkb_compatibility { include "complete" };
   xkb_symbols { include "pc+us+inet(evdev)" %s };
 };"""
+_WINDOW_SHORTCUTS = "<alt>Tab=next\n<alt><shift>Tab=prev\n<alt>f4=close\n"
+"""The window manager's keys. Its defaults would also take Alt+C, Alt+D, F11 and others,
+which programs use for their menus and buttons."""
 _HANG_TIMEOUT_S = 20.0
 """Seconds until an unresponsive program is considered hung."""
 
@@ -93,7 +98,7 @@ class Display:
             stack.callback(kill_marked, self._display_marker)
             self.variables = self._start_server(stack)
             self._framebuffer = self._map_framebuffer()
-            self._spawn(["matchbox-window-manager", "-use_titlebar", "no"], os.environ)
+            self._start_window_manager()
             self._program_marker = f"JAXLAB_PROGRAM={secrets.token_hex(8)}"
             self._cleanup = stack.pop_all()
 
@@ -128,6 +133,12 @@ class Display:
             file.write(_encode_xauth_entry(cookie, 256, host, number.encode()))
         return variables | {"DISPLAY": f":{number}"}
 
+    def _start_window_manager(self) -> None:
+        shortcuts = self.folder / "shortcuts"
+        shortcuts.write_text(_WINDOW_SHORTCUTS)
+        options = ["-use_titlebar", "no", "-kbdconfig", str(shortcuts)]
+        self._spawn(["matchbox-window-manager", *options], os.environ)
+
     def _map_framebuffer(self) -> np.ndarray:
         """Memory-maps Xvfb's framebuffer, a file in XWD format, as RGB."""
         file = self.folder / "Xvfb_screen0"
@@ -149,21 +160,41 @@ class Display:
         self._cleanup.close()
 
     def launch(
-        self, command: Sequence[str], variables: Mapping[str, str] | None = None
+        self,
+        command: Sequence[str],
+        variables: Mapping[str, str] | None = None,
+        *,
+        cwd: str | Path | None = None,
     ) -> None:
-        """Starts a program in `$HOME`, and waits until its window has been drawn.
+        """Starts a program as a terminal does, and waits until it has drawn its window.
 
-        Its environment is `variables` (None: this process's) plus the display's. Raises
-        `Crash` if the program exits, or draws nothing.
+        Args:
+            command: the program and its arguments. It may be a launcher that starts the
+                application in the background, and exits with status 0.
+            variables: its environment, to which the display's is added; None: this
+                process's.
+            cwd: its working folder; None: this process's. If `variables` has another
+                `HOME` than this process, None means that folder, with a warning.
+
+        Raises:
+            Crash: if the program exits with an error, or nothing is drawn within 20 s.
         """
         name, _, value = self._program_marker.partition("=")
         variables = os.environ if variables is None else variables
+        if cwd is None:
+            cwd = _find_own_home(variables)
         before = self.settle()
         deadline = time.monotonic() + _HANG_TIMEOUT_S
-        program = self._spawn(command, {**variables, name: value})
+        program = self._spawn(command, {**variables, name: value}, cwd)
         while np.array_equal(self.screenshot(), before):
-            if program.poll() is not None or time.monotonic() > deadline:
-                raise Crash(f"{command[0]} did not start")
+            # Status 0 is no failure: a fork or a running instance may draw the window.
+            if status := program.poll():
+                raise Crash(f"{command[0]} did not start: its exit status is {status}")
+            if time.monotonic() > deadline:
+                raise Crash(
+                    f"{command[0]} did not start: it drew no window within "
+                    f"{_HANG_TIMEOUT_S:g} s"
+                )
             time.sleep(0.02)
         self.settle(quiet=0.2, patience=3.0)
 
@@ -171,20 +202,25 @@ class Display:
         """Kills all launched programs and their descendants."""
         kill_marked(self._program_marker)
 
-    def _is_busy(self) -> bool:
-        return any(read_state(child.pid)[0] in ("R", "D") for child in self._children)
+    def _list_pids(self) -> set[int]:
+        """Returns the display's processes, including those that a launcher forked."""
+        children = {child.pid for child in self._children}
+        return children.union(find_marked(self._program_marker))
 
     def _reap(self) -> None:
         for program in self._children:
             program.wait()
 
     def _spawn(
-        self, command: Sequence[str], variables: Mapping[str, str]
+        self,
+        command: Sequence[str],
+        variables: Mapping[str, str],
+        cwd: str | Path | None = None,
     ) -> subprocess.Popen[bytes]:
         program = subprocess.Popen(
             [*command],
             env={**variables, **self.variables},
-            cwd=variables.get("HOME"),
+            cwd=cwd,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
@@ -261,16 +297,36 @@ class Display:
         A stable screen alone is not enough: a slow program still shows its old frame.
         After `patience` seconds, the current frame is returned.
         """
+        pids = self._list_pids()  # only once, since it reads all of /proc
         frame = self.screenshot()
         last_change = time.monotonic()
         deadline = last_change + patience
         while (now := time.monotonic()) < deadline and now - last_change < quiet:
             time.sleep(0.015)
             latest = self.screenshot()
-            if self._is_busy() or not np.array_equal(latest, frame):
+            is_busy = any(read_state(pid)[0] in ("R", "D") for pid in pids)
+            if is_busy or not np.array_equal(latest, frame):
                 frame = latest
                 last_change = time.monotonic()
         return frame
+
+
+def _find_own_home(variables: Mapping[str, str]) -> str | None:
+    """Returns the `HOME` that a caller chose for a program, with a warning, or None.
+
+    Earlier releases started programs in `HOME`. A caller who confined an agent to a
+    scratch folder in that way must not find it in the working folder instead.
+    """
+    home = variables.get("HOME")
+    if home is None or home == os.environ.get("HOME"):
+        return None
+    warnings.warn(
+        f"the program starts in {home}, because `variables` sets HOME to it; pass "
+        "`cwd` to choose its working folder",
+        FutureWarning,
+        stacklevel=3,
+    )
+    return home
 
 
 def to_xdotool_args(gesture: Gesture) -> list[str]:

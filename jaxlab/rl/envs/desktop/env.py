@@ -13,7 +13,7 @@ from jaxlab.rl.envs.base import GestureEnv
 from jaxlab.rl.envs.desktop import display
 from jaxlab.rl.envs.desktop.display import Display
 from jaxlab.rl.envs.desktop.tasks import PROGRAMS, STEP_LIMIT, read_files, sample_scene
-from jaxlab.rl.envs.gestures import Ask, Done, Gesture, list_gestures
+from jaxlab.rl.envs.gestures import Gesture, ends_episode
 
 _HEIGHT = 480
 _WIDTH = 640
@@ -108,7 +108,7 @@ class DesktopEnv(GestureEnv):
         self._display.act(gesture)
         self._capture(self._display)
         limit = self.max_steps or STEP_LIMIT
-        ended = isinstance(list_gestures(gesture)[-1], Done | Ask)
+        ended = ends_episode(gesture)
         is_last = ended or self.actions >= limit
         solved = self.judge(_FINAL_WAIT_S if is_last else 0.0)
         self.raw_reward = float(solved)
@@ -176,7 +176,7 @@ class DesktopEnv(GestureEnv):
             "PS1": "$ ",
             "NO_AT_BRIDGE": "1",
         }
-        display.launch(self.scene.command.split(), variables)
+        display.launch(self.scene.command.split(), variables, cwd=home)
         self._capture(display)
 
     def _capture(self, display: Display) -> None:
