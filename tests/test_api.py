@@ -36,6 +36,7 @@ def test_about_250_names_are_public():
     added |= {"resume", "start_monitor", "Replicas", "select_replica"}
     added |= {"ActResult", "act", "apply", "retract", "compare"}
     added |= {"wait_in_standby", "correct_drift"}
+    added |= {"GestureEnv", "to_gesture", "ends_episode"}
     names = [name for module in PUBLIC_MODULES for name in public_names(module)]
     assert added <= {*names}
     assert 200 <= len(names) - len(added) <= 280

@@ -1,3 +1,4 @@
+from .action_conversion import to_gesture
 from .api import (
     Action,
     Crash,
@@ -6,10 +7,11 @@ from .api import (
     encode_instruction,
     observation_space,
 )
+from .base import GestureEnv
 from .desktop.display import Display
 from .desktop.osworld import OSWorldEnv
 from .desktop.tasks import DESKTOP_TASKS
-from .gestures import Click, Drag, Point, Press, Scroll, Type
+from .gestures import Click, Drag, Point, Press, Scroll, Type, ends_episode
 from .pix.env import PixEnv
 from .web.app import WebAppEnv, WebProblem
 from .wrappers.screen import ScreenAdapter
@@ -21,6 +23,7 @@ __all__ = [
     "Crash",
     "Display",
     "Drag",
+    "GestureEnv",
     "Kind",
     "OSWorldEnv",
     "PixEnv",
@@ -33,5 +36,7 @@ __all__ = [
     "WebProblem",
     "action_space",
     "encode_instruction",
+    "ends_episode",
     "observation_space",
+    "to_gesture",
 ]

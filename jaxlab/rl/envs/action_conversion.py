@@ -13,8 +13,14 @@ from typing import Any
 import numpy as np
 
 from jaxlab.rl.envs import gestures as g
-from jaxlab.rl.envs.api import Action, Kind, extract_fields
-from jaxlab.rl.envs.base import KEYSYMS, GestureEnv, ImageGesture, action_to_gesture
+from jaxlab.rl.envs.api import Action, Kind, extract_fields, parse_action
+from jaxlab.rl.envs.base import (
+    KEYSYMS,
+    GestureEnv,
+    ImageGesture,
+    action_to_gesture,
+    scale_gesture,
+)
 from jaxlab.rl.envs.elements import DECLINE
 from jaxlab.system import logs
 
@@ -46,8 +52,41 @@ def to_env_action(
     vocabulary = getattr(env.unwrapped, "vocabulary", ())
     action = gesture_to_action(output, text, width, height, vocabulary)
     if action.kind is Kind.WAIT and not isinstance(output, g.Wait | g.Look):
-        _report_unexecuted(f"this environment has no action for {output}")
+        _report_unexecuted(
+            f"this environment has no action for {output}; one of your own receives "
+            "every gesture if it derives from jaxlab.rl.envs.GestureEnv"
+        )
     return action.to_dict()
+
+
+def to_gesture(
+    env: GestureEnv,
+    action: Mapping[str, Any] | g.Gesture | ImageGesture,
+    width: int,
+    height: int,
+) -> g.Gesture:
+    """Converts the argument of a `GestureEnv`'s `step` to a gesture for `Display.act`.
+
+    Args:
+        env: the environment. Small policies type the quoted strings of its `text`, and
+            the entries of its `vocabulary`.
+        action: an element of the action space, a VLM's gesture on the observed image,
+            or a gesture on the screen.
+        width: the screen's width in pixels, which may differ from the image's.
+        height: the screen's height in pixels.
+
+    Examples:
+        >>> from jaxlab.rl.envs import Action, GestureEnv, Kind, to_gesture
+        >>> env = GestureEnv("task", max_steps=None, render_mode=None, size=(300, 400))
+        >>> to_gesture(env, Action(Kind.CLICK, (0.5, 0.25)).to_dict(), 800, 600).at
+        Point(x=400, y=150)
+    """
+    if isinstance(action, ImageGesture):
+        return scale_gesture(action.gesture, width / env.width, height / env.height)
+    if isinstance(action, g.Gesture):
+        return action
+    parsed, _ = parse_action(action, len(env.vocabulary))
+    return action_to_gesture(parsed, env.text, width, height, env.vocabulary)
 
 
 def _report_unexecuted(reason: str) -> None:
