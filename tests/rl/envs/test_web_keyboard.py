@@ -75,6 +75,55 @@ def test_typing(app, name):
     assert app.env.evaluate(VALUES) == values
 
 
+EDITOR = '<div id=x title=A contenteditable {}="{}">old 1234</div>'
+FREE_TEXT = {
+    "shortcut": (
+        EDITOR.format("onkeydown", "if (event.key == 4) innerText = 'four'"),
+        "1234",
+    ),
+    "only keys": (
+        EDITOR.format("onbeforeinput", "return event.data.length == 1"),
+        "1234",
+    ),
+    "mask that takes one character at a time": (
+        """<textarea id=x title=A onbeforeinput="event.preventDefault();
+        setRangeText(event.data[0] + '.', selectionStart, selectionEnd, 'end')"
+        >old</textarea>""",
+        "1.2.3.4.",
+    ),
+    "mask that takes a whole text": (
+        """<textarea id=x title=A onkeydown="if (event.key == 1) y.innerText = 'again'"
+        oninput="value = value.replace(/(..)(?=.)/g, '$1-')"></textarea><b id=y></b>""",
+        "12-34",
+    ),
+    "boxes": (
+        4 * f"<textarea title=A cols=1 maxlength=1 oninput='{NEXT}'></textarea>",
+        "1|2|3|4",
+    ),
+    "hidden textarea that is emptied and drawn late": (
+        """<div><textarea title=A style='width: 1px' oninput="const text = value;
+        value = ''; setTimeout(() => y.innerText += text, 60)"></textarea>
+        <b id=y>&gt;</b></div>""",
+        "|>1234",
+    ),
+}
+
+
+@pytest.mark.parametrize("name", FREE_TEXT)
+def test_free_text_is_typed_by_keys_only_if_its_insertion_fails(app, name):
+    html, values = FREE_TEXT[name]
+    type_text(app, html, "1234")
+    held = app.env.evaluate("""[...document.querySelectorAll('#x, #y, textarea')]
+        .map((e) => e.value ?? e.innerText).join('|')""")
+    assert held.rstrip("|") == values
+
+
+@pytest.mark.parametrize("event", ["keydown", "keypress", "keyup"])
+def test_key_listener_reads_the_inserted_text(app, event):
+    type_text(app, f"<textarea title=A on{event}='window.got = value'>", "a (b")
+    assert app.env.evaluate("window.got") == "a (b"
+
+
 def test_date_is_typed_part_by_part(app):
     type_text(app, PART.format("A") + PART.format("B"), "0305")
     assert app.env.evaluate("document.body.innerText") == "0305"

@@ -107,7 +107,17 @@ def _to_commands(prepared: Mapping[str, Any]) -> list[Command]:
         return make_clicks(point, min(prepared["clicks"], 2))
     if "keys" in prepared:
         return make_key_presses(prepared["keys"])
+    if "text" in prepared:
+        return _make_insertion(prepared["text"])
     return _make_select_all()
+
+
+def _make_insertion(text: str) -> list[Command]:
+    """Returns the events that insert a text at once, and then wake key listeners."""
+    # The key types nothing. The text's last one could close a bracket or a tag.
+    kinds = "rawKeyDown", "char", "keyUp"
+    press = [(_KEY_EVENT, {"type": kind, "key": "Unidentified"}) for kind in kinds]
+    return [("Input.insertText", {"text": text}), *press]
 
 
 def _make_select_all() -> list[Command]:

@@ -1,9 +1,9 @@
 // Prepares an action on an element of the last observation.
 //
-// An action is a series of inputs for ../inputs.py to send: { point, clicks }, { keys } or
-// { selectAll }. `prepare` returns the first and `proceed` each further one, until one is
-// null or has `isLast`. What only a native popup could choose, an option or a date, is set
-// by script.
+// An action is a series of inputs for ../inputs.py to send: { point, clicks }, { keys },
+// { text } or { selectAll }. `prepare` returns the first and `proceed` each further one,
+// until one is null or has `isLast`. What only a native popup could choose, an option or a
+// date, is set by script.
 
 let nextInput = () => null;
 const proceed = async () => nextInput();

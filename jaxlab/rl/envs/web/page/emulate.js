@@ -27,6 +27,6 @@ const emulate = async (action) => {
   let input = await prepare(action);
   if (input?.selectAll) input = await proceed();
   if (input?.point) emulateClick(targets[action.step], input.point);
-  else if (input) emulateTyping(targets[action.step], input.keys.join(''));
+  else if (input) emulateTyping(targets[action.step], input.text ?? input.keys.join(''));
   await settle();
 };

@@ -85,6 +85,26 @@ async function* selectText(e) {
   if (e.isContentEditable || (e.localName === 'textarea' && widgetOf(e))) yield { selectAll: true };
   else e.select();
 }
+// Returns the letters and digits of a text, which a page keeps when it reformats it.
+const stripFormatting = (text) => text.toLowerCase().replace(/[^\p{L}\p{N}]/gu, '');
+// Inserts a text at once over the selection, and returns whether the field then holds it.
+async function* insertText(text) {
+  const field = findFocused();
+  const before = valueOf(field);
+  const includesText = (shown) => stripFormatting(shown).includes(stripFormatting(text));
+  const holdsText = () => {
+    // An editor may empty its hidden textarea, and draw the text among line numbers.
+    const drawn = widgetOf(field)?.innerText;
+    if (drawn && includesText(drawn)) return true;
+    const value = valueOf(field);
+    // A rejected insertion leaves the earlier text, which may include the new one.
+    return value === before ? value.trim() === text : includesText(value);
+  };
+  yield { text };
+  await settleKey();
+  if (!holdsText()) await settleDocument(); // the page may render it late
+  return holdsText();
+}
 // Replaces the value of a field or a slider by the action's text, which is empty for `clear`.
 async function* enterText(entry, action) {
   const { e } = entry;
@@ -98,6 +118,15 @@ async function* enterText(entry, action) {
   await settleKey(); // a mask places its caret shortly after it gets the focus
   if (!canSendKeys()) return miss(action);
   yield* selectText(e);
+  // Keys set off an editor's shortcuts, and typing again would not undo a list that one has
+  // made. An input or a part of a date needs its keys, for its mask or to pass the focus on.
+  const takesFreeText = e.localName !== 'input' && roleOf(e) !== 'spinbutton';
+  if (text && takesFreeText) {
+    if (yield* insertText(text)) return;
+    // The field has rejected or garbled the insertion, so it needs keys too.
+    if (!canSendKeys() || !takeFocus(entry)) return;
+    yield* selectText(e);
+  }
   const keys = text ? [...toFieldText(e, text)] : ['Delete'];
   // A page's reply to one key, such as a moved caret or focus, must come before the next key.
   while (keys.length > 1 && settings.patient && hasTypingListener(e)) {
