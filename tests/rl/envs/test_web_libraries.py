@@ -2,7 +2,7 @@
 
 Pages of Ant Design, Element Plus, Bootstrap and Shoelace are solved, and their roles
 and names are compared with Chromium's accessibility tree. The jobs in `widgets/` check
-the value that a widget saves.
+the value that a widget saves, and `editors/` has Quill, CodeMirror and Ace.
 """
 
 import fcntl
@@ -15,9 +15,10 @@ from pathlib import Path
 
 import pytest
 
+from jaxlab.rl.envs.web.solutions import follow_step
 from tests.rl.support.requirements import TIMEOUT_S, needs_browser
-from tests.rl.support.web_site import open_app, solve
-from tests.support.cases import campaign_except
+from tests.rl.support.web_site import open_app, show, solve
+from tests.support.cases import campaign, campaign_except
 
 pytestmark = [
     pytest.mark.slow,
@@ -30,6 +31,7 @@ ENTRIES = ("antd.jsx", "element.js", "bootstrap.js", "shoelace.js")
 WIDGETS = Path(__file__).with_name("widgets")
 WIDGET_ENTRIES = ("mui.jsx", "radix.jsx", "plain.jsx", "grid.jsx")
 JOBS = json.loads((WIDGETS / "jobs.json").read_text())
+EDITORS = Path(__file__).with_name("editors")
 
 
 def click(*names):
@@ -198,3 +200,47 @@ def test_widget_saves_the_value(app, name):
         f"JSON.stringify(window.saved) == JSON.stringify({json.dumps(job['saved'])})"
     )
     solve(app, html, check, job["steps"], path=f"?{name}#{widget}", offscreen=True)
+
+
+EDITOR_TEXTS = [
+    "Call Anna today",
+    "1. Call Anna",
+    "- buy milk",
+    "<b>Sale</b> ends today",
+    "f(a[0], {b: 1})",
+    "sorry :( see you",
+]
+"""Given their keys, editors make lists of these, or close their tags and brackets."""
+COMBINED_TEXTS = ["1. <b>Call</b> f(a[0], {b: 1}) :(", "- sorry :( see <b>"]
+"""For CI: two texts with all of those shortcuts, and with one at their last key."""
+
+
+@pytest.fixture(scope="module")
+def editor_app():
+    with open_app() as server:
+        server.files = build_bundles(EDITORS, "editors.js")
+        yield server
+
+
+@pytest.mark.parametrize("editor", ["quill", "codemirror", "ace"])
+@pytest.mark.parametrize("texts", [COMBINED_TEXTS, campaign(EDITOR_TEXTS)])
+def test_editor_saves_the_text(editor_app, editor, texts):
+    """Each text replaces an earlier one, but the last goes into an empty editor."""
+    env = editor_app.env
+    html = f"""<link rel=stylesheet href=/editors.css><div id=box></div>
+        <script src=/editors.js></script>
+        <script>const read = editors.{editor}(box, 'An old\\n(note)')</script>"""
+    quoted = " and ".join(f'"{text}"' for text in texts)
+    show(editor_app, html, f"Write {quoted}")
+
+    def act(kind, *text):
+        # Ace's name includes the caret's row.
+        name = next(x.name for x in env.page.elements if x.role == "textbox")
+        env.step(follow_step(env.page, (kind, name, *text)))
+        return env.evaluate("read()")
+
+    *first, last = texts
+    assert [act("type", text) for text in first] == first
+    assert act("type", first[-1]) == first[-1]  # although the value does not change
+    assert act("clear") == ""
+    assert act("type", last) == last
