@@ -1,8 +1,9 @@
 r"""Improves a metric or answers a question by experiments, and writes a verified paper.
 
-Test whether a branch's gain is real; only a confirmed one exits with 0:
+Test what merging a branch would do:
 
-    jaxlab research compare main HEAD fit.toml
+    jaxlab research compare main HEAD fit.toml               only a gain exits with 0
+    jaxlab research compare main HEAD --require not-worse    only a loss fails
 
 Lead a study yourself, or let your coding agent; each command prints JSON:
 
@@ -259,39 +260,31 @@ def _call_verb(name: str, argv: Sequence[str], prog: str) -> None:
 
     arguments = verb_flags.parse_arguments(verbs.VERBS[name], argv, f"{prog} {name}")
     is_json = arguments.pop("json", True)
+    is_markdown = name == "compare" and arguments.pop("markdown")
     if name == "verify" and not is_json:
         if not _is_led_by_verbs(arguments["workspace"]):
             return _verify(arguments["workspace"])
     with logs.forward_to(lambda line: print(line, file=sys.stderr)):
         result = verbs.VERBS[name](**arguments)
     if name == "compare" and not is_json:
-        _print_comparison(result)
+        _print_comparison(result, is_markdown)
     else:
         print(json.dumps(result, indent=1, ensure_ascii=False))
     if not result.get("ok", True):
         sys.exit(4)
 
 
-def _print_comparison(result: dict[str, Any]) -> None:
-    def format_number(value: float | None, missing: str = "nan") -> str:
-        return missing if value is None else f"{value:.4g}"
+def _print_comparison(result: dict[str, Any], is_markdown: bool) -> None:
+    from jaxlab.research.comparison import summary
 
     for warning in result["warnings"]:
         print(f"warning: {warning}", file=sys.stderr)
-    if result["left_out"]:
-        print(f"both ran with BASE's {', '.join(result['left_out'])}")
-    for name, value in result["settings"].items():
-        print(f"HEAD ran with its own {name}={value}")
-    for name in ("base", "head"):
-        score = format_number(result[name]["score"])
-        print(f"{name} {result[name]['commit'][:8]}: {result['metric']} {score}")
-    low, high = result["interval"]
-    print(
-        f"difference {format_number(result['difference'])}, "
-        f"{100 * (1 - result['alpha']):.6g}% interval {format_number(low, '-inf')} to "
-        f"{format_number(high, 'inf')}, {result['data']}"
-    )
-    print(f"verdict: {result['verdict']}; alpha left: {result['alpha_left']:.3g}")
+    if is_markdown:
+        # In CI the summary goes to a file, and the log should have the verdict too.
+        print(summary.format_text(result), file=sys.stderr)
+        print(summary.format_markdown(result))
+    else:
+        print(summary.format_text(result))
 
 
 def _is_led_by_verbs(workspace: str) -> bool:

@@ -69,6 +69,18 @@ Accept = Callable[[StoredPlan], bool]
 """Receives a pilot plan after its runs, and returns whether to record it as a try."""
 
 
+@dataclasses.dataclass(frozen=True)
+class Design:
+    """The seeds and the significance level of a test."""
+
+    looks: tuple[int, ...]
+    """The number of seeds, or `staged.LOOKS`."""
+    alpha: float | None = None
+    """None: half of what the study has left."""
+    seed_key: str = ""
+    """The text from which the seeds are drawn; "": the tries and all earlier runs."""
+
+
 @tool("idempotent", name="open")
 def open_goal(
     context: Context,
@@ -255,6 +267,14 @@ def confirm(
         alpha: significance level, refunded if the difference is significant; default:
             half of what the study has left.
     """
+    return run_test(context, attempt, against, Design((seeds,), alpha))
+
+
+def run_test(
+    context: Context, attempt: int | None, against: int | None, design: Design
+) -> Json:
+    """Implements `confirm`."""
+    seeds = design.looks[-1]
     goal = read_goal(context)
     attempts = fold_attempts(context.events())
     candidate = select_try(attempts, attempt)
@@ -269,8 +289,7 @@ def confirm(
             raise ToolError(
                 f"try {side.n} ended as {side.status}; repeat or fix it first"
             )
-    if not 2 <= seeds <= _MAX_SEEDS:
-        raise ToolError(f"seeds is {seeds}, but a test takes 2 to {_MAX_SEEDS}")
+    check_test_seeds(seeds)
     pair = [_to_arm(goal, candidate), _to_arm(goal, reference)]
     name = "_vs_".join(arm.name for arm in pair)
     # A repeated call continues its test, since a new one would spend alpha again.
@@ -278,12 +297,13 @@ def confirm(
     if number:
         number = _renew_test(context, goal, pair, number)
     if not number:
-        number = _register_test(context, goal, pair, seeds, alpha)
+        number = _register_test(context, goal, pair, design)
     if number is None or not _run_plan(context, number):
         return WAITING
     plan = preregistration.read_plan(context.workspace, number)
     verdict = analysis.compute_verdicts(context.workspace, plan)[name]
-    new, old = (_measure(context, plan, arm.name) for arm in pair)
+    n_seeds = plan["looks"][verdict.look]
+    new, old = (_measure(context, plan, arm.name, n_seeds) for arm in pair)
     # Without its failed runs, a candidate is a biased sample.
     is_gain = verdict.found == goal["direction"] and new["status"] == "done"
     is_gain = is_gain and not _needs_retry(context, plan)
@@ -317,7 +337,7 @@ def confirm(
         "p": analysis.round_metric(verdict.p),
         "alpha": plan["alpha"],
         "alpha_left": analysis.round_metric(preregistration.remaining_alpha(context)),
-        "seeds": plan["seeds"],
+        "seeds": plan["seeds"][:n_seeds],
         "candidate": new,
         "reference": old,
         **details,
@@ -325,6 +345,12 @@ def confirm(
 
 
 TOOLS = (open_goal, try_change, confirm)
+
+
+def check_test_seeds(seeds: int) -> None:
+    """Raises `ToolError` if a test cannot have this number of seeds."""
+    if not 2 <= seeds <= _MAX_SEEDS:
+        raise ToolError(f"seeds is {seeds}, but a test takes 2 to {_MAX_SEEDS}")
 
 
 def read_goal(context: Context) -> Json:
@@ -471,13 +497,12 @@ def _run_plan(context: Context, number: int) -> bool:
 
 
 def _register_test(
-    context: Context, goal: Json, pair: Sequence[Arm], seeds: int, alpha: float | None
+    context: Context, goal: Json, pair: Sequence[Arm], design: Design
 ) -> int | None:
     """Preregisters a test of a pair of arms on fresh seeds; returns the plan's number.
 
     Unless the program reports a score for each row, pilot runs first check that the
-    metric depends on the seed. The result is None if those runs were paused. `seeds` is
-    the number of seeds, and an `alpha` of None lets registration choose it.
+    metric depends on the seed. The result is None if those runs were paused.
     """
     metric = goal["metric"]
     resolved = (
@@ -491,8 +516,9 @@ def _register_test(
     if not has_rows and not _check_seeds_matter(context, goal, pair):
         return None
     holdout = preregistration.count_holdout_uses(context) + 1 if has_holdout else None
-    plan = _plan_test(context, goal, pair, _draw_seeds(context, pair, seeds), holdout)
-    plan = dataclasses.replace(plan, alpha=alpha)
+    seeds = _draw_seeds(context, pair, design)
+    plan = _plan_test(context, goal, pair, seeds, design.looks, holdout)
+    plan = dataclasses.replace(plan, alpha=design.alpha)
     return preregistration.register(context, plan).value["plan"]
 
 
@@ -501,6 +527,7 @@ def _plan_test(
     goal: Json,
     pair: Sequence[Arm],
     seeds: Sequence[int],
+    looks: Sequence[int],
     holdout: int | None,
 ) -> Plan:
     new, old = (arm.name for arm in pair)
@@ -508,8 +535,9 @@ def _plan_test(
         *(_question(context), goal["metric"], goal["direction"], tuple(pair)),
         comparisons=(Comparison(f"{new}_vs_{old}", {new: 1.0, old: -1.0}),),
         seeds=tuple(seeds),
-        looks=(len(seeds),),
+        looks=tuple(looks),
         holdout=holdout,
+        staged=True if len(looks) > 1 else None,
     )
 
 
@@ -531,7 +559,8 @@ def _renew_test(
         return None
     # It has no result yet, so it starts over with the same seeds and the same alpha.
     why = f"{runtime.format_changes(changes)} changed during the test"
-    plan = _plan_test(context, goal, pair, old["seeds"], old.get("holdout"))
+    looks = old["looks"] if old.get("staged") else old["looks"][-1:]
+    plan = _plan_test(context, goal, pair, old["seeds"], looks, old.get("holdout"))
     plan = dataclasses.replace(
         plan, alpha=old["alpha"], min_effect=old["min_effect"], amends=n, why=why
     )
@@ -572,11 +601,13 @@ def _describe_budget(context: Context, number: int) -> Json:
     return {"budget_change": changes} if changes else {}
 
 
-def _measure(context: Context, plan: StoredPlan, arm: str) -> Json:
-    """Returns an arm's status, mean metric, values by seed and times in a plan."""
+def _measure(
+    context: Context, plan: StoredPlan, arm: str, n_seeds: int | None = None
+) -> Json:
+    """Returns an arm's status, mean metric, values and times, on the first seeds."""
     workspace = context.workspace
-    runs = plan["runs"][arm]
-    values = analysis.metric_by_arm(workspace, plan)[arm]
+    runs = plan["runs"][arm][:n_seeds]
+    values = analysis.metric_by_arm(workspace, plan)[arm][:n_seeds]
     rows = []
     results = []
     for run in runs:
@@ -802,7 +833,7 @@ def _find_test(context: Context, name: str, seeds: int) -> int | None:
     return None
 
 
-def _draw_seeds(context: Context, pair: Sequence[Arm], count: int) -> list[int]:
+def _draw_seeds(context: Context, pair: Sequence[Arm], design: Design) -> list[int]:
     """Returns seeds that depend on the change under test and on all earlier runs.
 
     A change therefore cannot be tuned to them, yet a replay draws the same ones.
@@ -810,5 +841,5 @@ def _draw_seeds(context: Context, pair: Sequence[Arm], count: int) -> list[int]:
     ended = {e.data["run"] for e in context.events() if e.kind == "run_end"}
     ended |= {run["id"] for run in context.options.get("taken_over", ())}
     overrides = [arm.overrides for arm in pair]
-    generator = random.Random(canonical_json([overrides, sorted(ended)]))
-    return generator.sample(_FRESH_SEEDS, count)
+    key = design.seed_key or canonical_json([overrides, sorted(ended)])
+    return random.Random(key).sample(_FRESH_SEEDS, design.looks[-1])

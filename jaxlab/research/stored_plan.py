@@ -90,6 +90,7 @@ class StoredPlan(Resolution):
     amends: int | None
     why: NotRequired[str]
     holdout: NotRequired[int]
+    staged: NotRequired[bool]
 
     code_hash: str
     runs: dict[str, list[str]]

@@ -89,7 +89,11 @@ def parse_arguments(
             aliases = ["--set"] if name == "settings" else []
             parser.add_argument(f"--{name.replace('_', '-')}", *aliases, **options)
     if verb.__name__ in ("compare", "verify"):
-        parser.add_argument("--json", action="store_true", help="always print JSON")
+        formats = parser.add_mutually_exclusive_group()
+        formats.add_argument("--json", action="store_true", help="always print JSON")
+        if verb.__name__ == "compare":
+            summary = "print a summary in Markdown, for a pull request"
+            formats.add_argument("--markdown", action="store_true", help=summary)
     parsed = vars(parser.parse_intermixed_args(argv))
     convert = {"settings": dict, "scripts": dict, "past": tuple, "pass_env": tuple}
     arguments = {

@@ -7,10 +7,13 @@ built-in agents would, and returns JSON.
 
 import contextlib
 import contextvars
+import dataclasses
+import inspect
 import json
 import os
 import re
 import shlex
+import shutil
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -18,17 +21,18 @@ from typing import Any
 from jaxlab.errors import ConfigError, UserError, explain_missing_module
 from jaxlab.research import (
     baseline,
-    comparison,
     improvement,
     memory,
     retraction,
     tree_tries,
     winner,
 )
+from jaxlab.research.comparison import clones, merge, records, requests, results
 from jaxlab.research.experimentation import arms, environment, runner
+from jaxlab.research.experimentation.program_schema import load_program
 from jaxlab.research.llm.client import find_secrets
 from jaxlab.research.patching import outputs
-from jaxlab.research.statistics import alpha_spending
+from jaxlab.research.statistics import alpha_spending, staged
 from jaxlab.research.statistics.attempts import fold_attempts
 from jaxlab.research.storage.journal import (
     Event,
@@ -318,52 +322,65 @@ def compare(
     base: str,
     head: str,
     config: str = "",
-    seeds: int = 6,
+    seeds: int | None = None,
     workspace: str = "",
     parallel: int | None = None,
     pass_env: tuple[str, ...] = (),
+    require: str = "better",
 ) -> dict[str, Any]:
-    """Tests whether one git commit beats another, on fresh seeds and the holdout.
+    """Tests what merging one git commit into another would do, on fresh seeds.
 
-    It only reads your checkout, and `ok` is true only for a confirmed gain. Comparisons
-    on one holdout share an alpha. A repeated call resumes, or returns the same verdict.
+    It only reads your checkout, and scores on the holdout, whose comparisons share an
+    alpha. A repeated call resumes, or returns the same verdict if nothing that a run
+    can see has changed.
 
     Args:
         base: the reference, such as main. Its TOML file and scorer measure both.
-        head: the commit that claims a gain.
+        head: the commit to merge into it.
         config: the program's TOML file; default: the one in the working directory.
-        seeds: fresh seeds, each of which runs both.
+        seeds: an exact number of fresh seeds, each of which runs both; default: 6, and
+            up to 18 while more can decide.
         workspace: the comparisons' directory; default: jaxlab-compare in `.git`.
         parallel: concurrent runs; default: one for each GPU, or half the cores.
         pass_env: names of secret environment variables that runs may receive.
+        require: what makes `ok` true and the exit code 0; better: a confirmed gain;
+            not-worse: anything but a confirmed loss or a divergence of HEAD.
     """
+    if require not in ("better", "not-worse"):
+        raise ConfigError(f"require is {require!r}, but must be better or not-worse")
+    looks = list(staged.LOOKS) if seeds is None else [seeds]
+    options = {"parallel": parallel, "pass_env": pass_env}
     with _translate_errors(), contextlib.ExitStack() as stack:
-        file = comparison.find_config(config)
-        root = Path(comparison.run_git(file.parent, "rev-parse", "--show-toplevel"))
-        commits = [comparison.resolve_commit(root, ref) for ref in (base, head)]
+        improvement.check_test_seeds(looks[-1])
+        file = clones.find_config(config)
+        root = Path(merge.run_git(file.parent, "rev-parse", "--show-toplevel"))
+        commits = [clones.resolve_commit(root, ref) for ref in (base, head)]
         if commits[0] == commits[1]:
             raise ConfigError(f"{base} and {head} are one commit; commit your change")
-        git = root / comparison.run_git(root, "rev-parse", "--git-common-dir")
+        git = root / merge.run_git(root, "rev-parse", "--git-common-dir")
         folder = normalize_path(workspace or git / "jaxlab-compare").resolve()
         if not folder.exists():
             folder.mkdir(parents=True)
             hide_from_git(folder)
         journal = stack.enter_context(open_journal(folder / "comparisons.jsonl"))
         clone = stack.enter_context(
-            comparison.open_clone(root, file, commits, folder / "clone")
+            clones.open_clone(root, file, commits[0], commits[1], folder / "clone")
         )
-        request = {"base": commits[0], "head": commits[1], "seeds": seeds}
-        request["inputs"] = hash_json([str(clone.program.path), clone.inputs])
-        for event in journal.events:
-            if event.kind == "verdict" and event.data["request"] == request:
-                logger.info("these commits were compared before, with this result")
-                return event.data["result"]
-        options = {"parallel": parallel, "pass_env": pass_env}
-        study, warnings = _open_comparison(journal, clone, request, options)
-        result = _test_commit(study, clone, request)
-        result["warnings"] = [*warnings, *result["warnings"]]
-        journal.append("external", "verdict", request=request, result=result)
-        return result
+        probe = stack.enter_context(_open_probe(folder / "probe", clone, options))
+        inspection = requests.inspect_trees(probe, clone, looks)
+        request = inspection.request
+        result, warnings = records.find_verdict(journal, inspection, clone.trees)
+        if not request.has_change:
+            metric = load_program(clone.root / clone.config).metric
+            result = results.describe_no_test(metric, _find_alpha(journal, clone))
+        elif result is not None:
+            logger.info("this change was compared before, with this result")
+        else:
+            result = _run_comparison(journal, clone, request, options)
+            stored = dataclasses.asdict(requests.update_shared(probe, request))
+            journal.append("external", "verdict", request=stored, result=result)
+        result = result | {"warnings": [*warnings, *result["warnings"]]}
+        return results.complete(result, clone.trees, inspection.left_out, require)
 
 
 VERBS: dict[str, Callable[..., dict[str, Any]]]
@@ -372,71 +389,110 @@ VERBS |= {"apply": apply, "facts": facts, "paper": paper, "verify": verify}
 VERBS |= {"compare": compare}
 
 
+@contextlib.contextmanager
+def _open_probe(
+    folder: Path, clone: clones.Clone, options: dict[str, Any]
+) -> Iterator[Context]:
+    """Yields a temporary study of BASE that starts no run, but shows what one gets."""
+    parameters = inspect.signature(open).parameters
+    arguments = {name: parameter.default for name, parameter in parameters.items()}
+    del arguments["workspace"]
+    arguments |= options | {"config": str(clone.root / clone.config)}
+    shutil.rmtree(folder, ignore_errors=True)
+    try:
+        _create_study(folder, arguments)
+        with _open_context(folder) as context:
+            yield context
+    finally:
+        shutil.rmtree(folder, ignore_errors=True)
+
+
+def _name_holdout(clone: clones.Clone) -> list[str]:
+    program = load_program(clone.root / clone.config)
+    return [str(clone.config.parent), program.holdout]
+
+
+def _find_alpha(journal: Journal, clone: clones.Clone) -> float:
+    """Returns the alpha that earlier comparisons on BASE's holdout have left."""
+    folder, command = _name_holdout(clone)
+    earlier = records.list_studies(journal, [folder, command])
+    if not earlier or not command:
+        return alpha_spending.total_alpha({})
+    return open(records.locate_study(journal, earlier[-1]["name"]))["alpha_left"]
+
+
 def _open_comparison(
     journal: Journal,
-    clone: comparison.Clone,
-    request: dict[str, Any],
+    clone: clones.Clone,
+    request: requests.Request,
     options: dict[str, Any],
-) -> tuple[Path, list[str]]:
-    """Returns the study whose baseline is BASE, and its warnings.
+) -> dict[str, Any]:
+    """Opens the study whose baseline is BASE, and returns its event in the journal.
 
     A new study inherits the remaining alpha of the latest study on the same holdout.
     So only the latest study can be resumed.
     """
-    program = clone.program
-    holdout = [str(program.path.parent.relative_to(clone.root)), program.holdout]
-    opened = [event.data for event in journal.events if event.kind == "study"]
-    earlier = [study for study in opened if study["holdout"] == holdout]
-    studies = journal.path.with_name("studies")
-    if earlier and earlier[-1]["request"] == request:
-        return studies / earlier[-1]["name"], earlier[-1]["warnings"]
-    if earlier and program.holdout:
-        options["alpha"] = open(studies / earlier[-1]["name"])["alpha_left"]
-        if options["alpha"] <= alpha_spending.MIN_ALPHA:
-            remedy = f"{alpha_spending.NEW_HOLDOUT}, and commit that to BASE"
-            raise UserError(f"earlier comparisons have left no alpha. {remedy}")
-    name = f"{len(opened) + 1}-{hash_json([request, options])[:8]}"
-    warnings = open(studies / name, str(program.path), **options)["warnings"]
-    data = {"name": name, "request": request, "holdout": holdout, "warnings": warnings}
-    journal.append("external", "study", **data)
-    return studies / name, warnings
+    holdout = _name_holdout(clone)
+    earlier = records.list_studies(journal, holdout)
+    if earlier and records.can_resume(journal, earlier[-1], request):
+        return earlier[-1]
+    options = options | {"alpha": _find_alpha(journal, clone)}
+    if options["alpha"] <= alpha_spending.MIN_ALPHA:
+        remedy = f"{alpha_spending.NEW_HOLDOUT}, and commit that to BASE"
+        raise UserError(f"earlier comparisons have left no alpha. {remedy}")
+    stored = dataclasses.asdict(request)
+    number = len(records.list_studies(journal)) + 1
+    name = f"{number}-{hash_json([stored, options])[:8]}"
+    study = records.locate_study(journal, name)
+    try:
+        warnings = open(study, str(clone.root / clone.config), **options)["warnings"]
+    except UserError as error:
+        if not (names := clone.list_withheld()):
+            raise
+        raise UserError(
+            f"{error} (runs lack the ignored {', '.join(names[:8])}; list inputs under "
+            f"`data` in {clone.config.name})"
+        ) from None
+    event = {"name": name, "request": stored, "holdout": holdout, "warnings": warnings}
+    event["idea"] = f"Commit {clone.trees.head}."
+    return journal.append("external", "study", **event).data
 
 
-def _test_commit(
-    study: Path, clone: comparison.Clone, request: dict[str, Any]
+def _run_comparison(
+    journal: Journal,
+    clone: clones.Clone,
+    request: requests.Request,
+    options: dict[str, Any],
 ) -> dict[str, Any]:
-    """Returns the result of `compare`; raises `UserError` if a run fails."""
-    settings = clone.switch(request["head"])
-    tried = try_(study, f"Commit {request['head']}.", settings, parent=0)
+    """Runs or resumes the test of a request; raises `UserError` if a run fails."""
+    logger.info(results.describe_budget(request.looks))
+    event = _open_comparison(journal, clone, request, options)
+    study = records.locate_study(journal, event["name"])
+    clone.check_out_merge(load_program(clone.root / clone.config))
+    with _open_context(study) as context:
+        loop = improvement.describe_loop(context)
+        changes, _ = tree_tries.read_changes(context, clone.root, request.settings)
+    if (
+        not changes and not request.settings
+    ):  # the baseline has shown them to be outputs
+        result = results.describe_no_test(loop["metric"], loop["alpha_left"])
+        return result | {"study": str(study)}
+    # A resumed test keeps its code, which differs at most in comments and documents.
+    tries = loop["tries"][1:]
+    patch = tries[-1]["overrides"].get("patch", "none") if tries else ""
+    tried = try_(study, event["idea"], request.settings, parent=0, patch=patch)
     if error := tried["candidate"].get("error"):
         raise UserError(f"HEAD did not run: {error} {study}")
-    test = confirm(study, tried["try"], against=0, seeds=request["seeds"])
+    design = improvement.Design(tuple(request.looks), seed_key=request.seed_key)
+    with _open_context(study) as context:
+        test = improvement.run_test(context, tried["try"], 0, design)
+        _finish_step(context, "")
     for arm in test["candidate"], test["reference"]:
         if arm["status"] not in ("done", "diverged"):
             raise UserError(f"{arm['error']} {study}; repeat the command")
-    goal = open(study)
-    verdict = test["found"]
-    if verdict in ("higher", "lower"):
-        verdict = "better" if verdict == goal["direction"] else "worse"
-    names = "difference", "interval", "p", "alpha", "alpha_left", "data"
-    # `left_out` names the protected files, and the test repeats a jump's warning.
-    warnings = [w for w in tried.get("warnings", ()) if "`open`" not in w]
-    warnings = [w for w in warnings if w not in " ".join(test["warnings"])]
-    warnings += test["warnings"]
-    if budget := test.get("budget_change"):
-        warnings.append(f"the commits have unequal budgets: {json.dumps(budget)}")
-    return {
-        "ok": test["confirmed"],
-        "verdict": verdict,
-        "metric": goal["metric"],
-        "base": {"commit": request["base"], "score": test["reference"]["score"]},
-        "head": {"commit": request["head"], "score": test["candidate"]["score"]},
-        **{name: test[name] for name in names},
-        "settings": settings,
-        "left_out": tried.get("left_out", []),
-        "warnings": warnings,
-        "study": str(study),
-    }
+    result = results.describe_test(open_workspace(study), tried, test)
+    result["warnings"] = [*event["warnings"], *result["warnings"]]
+    return result | {"settings": request.settings}
 
 
 def _create_study(

@@ -2,6 +2,10 @@
 
 import functools
 import json
+import os
+import shutil
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -10,7 +14,10 @@ from scipy import stats
 from jaxlab.commands import research as command
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.research import verbs
+from jaxlab.research.comparison import summary
 from tests.research.support.projects import GIT, describe_program, read_files, shell
+from tests.support import ROOT
+from tests.support.markdown import blocks
 
 FIT = """import sys, model
 guess = model.GUESS + float(sys.argv[2]) + float(open("data/offset").read())
@@ -36,12 +43,18 @@ def project(make_project, monkeypatch):
     monkeypatch.chdir("task")
 
 
-def commit(tag, edits):
-    """Tags a child of `base`, with each file's (old, new) text replaced."""
-    shell("git checkout -q base")
+def commit(tag, edits, parent="base"):
+    """Tags a child of `parent`, with each file's (old, new) text replaced."""
+    shell(f"git checkout -q {parent}")
     for name, (old, new) in edits.items():
-        Path(name).write_text(Path(name).read_text().replace(old, new))
-    shell(f"{GIT} commit -qam {tag} && git tag {tag}")
+        path = Path(name)
+        path.parent.mkdir(exist_ok=True)
+        path.write_text(path.read_text().replace(old, new) if old else new)
+    shell(f"git add -A .. && {GIT} commit -qm {tag} && git tag {tag}")
+
+
+def list_studies():
+    return sorted(Path("../.git/jaxlab-compare").glob("studies/*"))
 
 
 def read_checkout():
@@ -86,6 +99,144 @@ def test_unusable_arguments_are_rejected(project):
         verbs.compare("base", "nowhere")
     with pytest.raises(ConfigError, match="TOML file"):
         verbs.compare("base", "HEAD", "fit.py")
+    with pytest.raises(ConfigError, match="better or not-worse"):
+        verbs.compare("base", "HEAD", require="good")
+    with pytest.raises(UserError, match="takes 2 to"):
+        verbs.compare("base", "HEAD", seeds=1)
+
+
+def test_a_change_that_no_run_can_see_starts_nothing(project, capsys):
+    edits = {"../docs/guide.md": ("", "Run it."), "../docs/a_<b>.png": ("", "image")}
+    edits |= {"../lib/model.py": ("4", "(4)  # see docs"), "fit.toml": ("x = 0", "x=0")}
+    commit("head", edits | {"test_a_<b>.py": ("", "assert True")})
+    with pytest.raises(SystemExit, match="4"):
+        command.main(["compare", "base", "head", "--json"])
+    result = json.loads(capsys.readouterr().out)
+    assert (result["verdict"], result["alpha_left"]) == ("no difference", 0.05)
+    command.main(["compare", "base", "head", "--require", "not-worse", "--markdown"])
+    printed = capsys.readouterr().out
+    assert "### loss: no difference" in printed and r"test\_a\_\<b\>.py" in printed
+    assert not list_studies()
+
+
+@pytest.mark.slow
+def test_a_branch_behind_its_base_is_judged_by_the_merge(project):
+    """Alone, its guess is 2 and beats the base's -2; merged, it is -5."""
+    commit("branch", {"../lib/model.py": ("4", "1")})
+    commit("moved", {"fit.py": ("model.GUESS", "model.GUESS - 7")})
+    result = verbs.compare("moved", "branch", seeds=2, require="not-worse")
+    assert (result["verdict"], result["ok"], result["merged"]) == ("worse", False, True)
+    shell(f"{GIT} merge -q --no-edit branch")
+    assert result["trees"]["head"] == shell("git rev-parse HEAD^{tree}").strip()
+    assert result["trees"]["head"][:8] in summary.format_text(result)
+
+
+@pytest.mark.slow
+def test_a_verdict_holds_until_something_that_runs_see_changes(project, monkeypatch):
+    commit("head", {"../lib/model.py": ("4", "2")})
+    first = verbs.compare("base", "head", seeds=2)
+    commit("comment", {"../lib/model.py": ("2", "2  # Better.")}, parent="head")
+    monkeypatch.setenv("RUNNER_NAME", "another machine")
+    again = verbs.compare("base", "comment", seeds=2)
+    assert again["study"] == first["study"] and again["head"] != first["head"]
+    elsewhere = verbs.compare("base", "comment", seeds=2, workspace="../../job")
+    assert elsewhere["seeds"] == first["seeds"], "a new job gets no second draw"
+
+    monkeypatch.setenv("PRECISION", "low")
+    changed = verbs.compare("base", "head", seeds=2)
+    assert "the variable PRECISION" in changed["warnings"][0]
+    Path("data/offset").write_text("-5")
+    assert verbs.compare("base", "head", seeds=2)["verdict"] == "worse"
+    assert len(list_studies()) == 3
+
+
+@pytest.mark.slow
+def test_runs_get_the_files_that_git_does_not_store(make_project):
+    names = "data/train", "datasets/new", "vendor/lib", "raw.bin"
+    fit = f"guess = sum(float(open(name).read()) for name in {names}) + 1\n"
+    fit += "open('guess', 'w').write(str(guess))"
+    lines = 'holdout = "PYTHON judge.py 8 data/test"', 'rows = "rows.json"'
+    toml = describe_program("PYTHON fit.py", LINES[0], *lines)
+    files = {"fit.py": fit, "judge.py": JUDGE, "fit.toml": toml, "raw.bin": "1"}
+    files |= {"data/train": "1", "data/test": "", ".gitignore": "data/\nraw.bin"}
+    make_project(files)
+    shell("git init -q vendor && echo 1 > vendor/lib")
+    shell(f"cd vendor && git add . && {GIT} commit -qm Start")
+    shell(f"git add vendor && {GIT} commit -qm Vendor && git tag base")
+    commit_all = f"{GIT} commit -qam Head"
+    shell(f"sed -i.old 's/+ 1/- 3/' fit.py && rm fit.py.old && {commit_all}")
+    shell("mkdir datasets && echo 1 > datasets/new")
+    with pytest.raises(UserError, match=r"lack the ignored raw.bin; list .* `data`"):
+        verbs.compare("base", "HEAD", seeds=2)
+    shell("git tag head && git checkout -q base")
+    Path("fit.toml").write_text(Path("fit.toml").read_text() + '\ndata = ["raw.bin"]')
+    shell(commit_all)
+    result = verbs.compare("HEAD", "head", seeds=2)
+    expected = [sum((guess - i / 8) ** 2 for i in range(9)) / 9 for guess in (5, 1)]
+    assert [result[x]["score"] for x in ("base", "head")] == pytest.approx(expected)
+
+
+@pytest.mark.slow
+def test_seeds_are_added_while_they_can_decide(make_project, capsys):
+    """A constant difference has the sign-flip test, which six seeds cannot pass."""
+    fit = "import sys\nprint('loss=', int(sys.argv[2]) % 1000 + 5)"
+    make_project({"fit.py": fit, "fit.toml": describe_program()})
+    shell("git tag base && sed -i.old 's/+ 5/+ 4/' fit.py && rm fit.py.old")
+    shell(f"{GIT} commit -qam Gain && git tag gain")
+    command.main(["compare", "base", "gain", "--parallel", "2"])
+    printed = capsys.readouterr()
+    assert "up to 18 seeds" in printed.err
+    assert "99.1667% interval -1 to -1" in printed.out and "seeds: 12" in printed.out
+
+    exact = verbs.compare("base", "gain", seeds=3)
+    assert (len(exact["seeds"]), exact["short_of"]) == (3, "seeds")
+    shell(f"sed -i.old 's/+ 4/+ 2 + 2/' fit.py && rm fit.py.old && {GIT} commit -qam B")
+    same = verbs.compare("gain", "HEAD", parallel=2)
+    assert (same["verdict"], len(same["seeds"])) == ("undecided", 6)
+    assert (same["interval"], same["short_of"]) == ([0, 0], None)
+
+
+def read_guide(language):
+    """Returns the guide's files in a language, by their names."""
+    return {
+        info.split('"')[1]: code
+        for info, _, code in blocks((ROOT / "docs/research.md").read_text())
+        if info.startswith(f"{language} title=")
+    }
+
+
+@pytest.mark.requires("actionlint")
+def test_the_guides_workflow_passes_actionlint():
+    (workflow,) = read_guide("yaml").values()
+    subprocess.run(["actionlint", "-"], input=workflow, text=True, check=True)
+
+
+@pytest.mark.slow
+def test_the_guides_workflow_fails_only_a_worse_pull_request(make_project, tmp_path):
+    """GitHub checks out a merge commit whose first parent is the base."""
+    (workflow,) = read_guide("yaml").values()
+    assert "fetch-depth: 2" in workflow
+    step = workflow.rpartition("- run: ")[2]
+    files = read_guide("python") | read_guide("toml")
+    files["fit.toml"] = files["fit.toml"].replace("degree = 1", "degree = 3")
+    make_project(files)
+    shell("git tag base")
+    path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
+    edits = {"worse": "s/degree = 3/degree = 1/", "no difference": "s/# a test/# it/"}
+    for verdict, edit in edits.items():
+        shell(
+            f"git checkout -q base && sed -i.old '{edit}' fit.toml && rm fit.toml.old"
+        )
+        shell(f"{GIT} commit -qam Change && git checkout -qB pull")
+        shell(f"git checkout -qB merged base && {GIT} merge -q --no-ff -m Merge pull")
+        job = tmp_path / "job"
+        shutil.rmtree(job, ignore_errors=True)
+        shell(f"git clone -q --depth 2 {Path.cwd().as_uri()} {job}")
+        page = tmp_path / f"{verdict}.md"
+        env = os.environ | {"GITHUB_STEP_SUMMARY": str(page), "PATH": path}
+        done = subprocess.run(["bash", "-ec", step], cwd=job, env=env)
+        assert done.returncode == (4 if verdict == "worse" else 0)
+        assert page.read_text().startswith(f"### loss: {verdict}\n")
 
 
 @pytest.mark.slow

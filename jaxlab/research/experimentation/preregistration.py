@@ -210,7 +210,7 @@ def _resolve_plan(context: Context, plan: Plan) -> StoredPlan:
             resolution["projects"] = projects
     code = plan_code_hash(resolution)
     body: dict[str, Any] = dataclasses.asdict(plan) | resolution
-    for name in ("why", "holdout"):
+    for name in ("why", "holdout", "staged"):
         if body[name] is None:  # omitted, as in plans stored before the field existed
             del body[name]
     is_linear = {c.scale for c in plan.comparisons} == {"linear"} and plan.test == "t"

@@ -221,7 +221,7 @@ def execute_plan(context: Context, plan: int, retry: bool = False) -> Result:
             break
         verdicts = analysis.compute_verdicts(context.workspace, body)
         _record_look(context, plan, k, verdicts)
-        if hypothesis_tests.all_settled(verdicts.values()):
+        if analysis.is_over(verdicts.values()):
             break
     value = {"plan": plan} | analysis.summarize_briefly(context.workspace, body)
     if failures := describe_failures(context.workspace, body):

@@ -47,6 +47,7 @@ SESSION_VARIABLE = re.compile(
     # Editors, coding agents, job schedulers and other callers.
     r"|EDITOR|VISUAL|BROWSER|.*PAGER|LESS.*|N?VIM.*|INSIDE_EMACS|CLAUDECODE|MAKELEVEL"
     r"|(VSCODE|CURSOR|PYCHARM|JPY|CLAUDE_CODE|CODEX|GIT|GITHUB|PYTEST|NVM)_.*"
+    r"|(RUNNER|ACTIONS|CI|GITLAB|BUILDKITE|CIRCLE)_.*"
     r"|(SLURMD?|PBS|LSB)_.*|(OPENAI|ANTHROPIC)_BASE_URL|JAXLAB_LIBRARY"
     r"|PYTHON(UNBUFFERED|DONTWRITEBYTECODE|STARTUP)"
     # These count by the executables and libraries that they select.

@@ -130,7 +130,7 @@ def reserved_alpha(
         # Runs that finish after the amendment do not add looks to the replaced plan.
         taken = taken[: amendment.get("before", {}).get("looks", len(taken))]
     verdicts = analysis.compute_verdicts(workspace, plan, taken).values()
-    levels = hypothesis_tests.look_levels(plan["looks"], plan["alpha"])[: len(taken)]
+    levels = analysis.list_levels(plan)[: len(taken)]
     if not hypothesis_tests.all_settled(verdicts):
         return plan["alpha"] if amendment is None else math.fsum(levels)
     if plan.get("rules", 1) >= 4 and any(v.found == "unstable" for v in verdicts):

@@ -9,11 +9,12 @@ plan's `rules` is the version of the statistical rules that it was registered wi
 import dataclasses
 import json
 import math
+from collections.abc import Collection, Mapping
 from typing import Any
 
 import numpy as np
 
-from jaxlab.research.statistics import grouped, hypothesis_tests, row_scores
+from jaxlab.research.statistics import grouped, hypothesis_tests, row_scores, staged
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import StoredPlan
 from jaxlab.research.types import ToolError
@@ -203,6 +204,15 @@ def _row_differences(
     )
 
 
+def read_differences(
+    workspace: Workspace, plan: StoredPlan
+) -> Mapping[str, staged.Differences]:
+    """Returns the differences that each comparison tests: of rows, if it has them."""
+    if plan.get("rows"):
+        return _row_differences(workspace, plan)
+    return paired_differences(workspace, plan)
+
+
 def ignores_seed(values: np.ndarray) -> bool:
     """Returns whether there are several finite values, equal up to roundoff."""
     finite = values[np.isfinite(values)]
@@ -233,10 +243,12 @@ def compute_verdicts(
     # Only plans before format 4 can have both a margin and another scale.
     scales = {c["scale"] for c in plan["comparisons"]}
     margin = plan["min_effect"] if scales == {"linear"} else 0.0
-    if plan.get("rows"):
-        differences = _row_differences(workspace, plan)
-    else:
-        differences = paired_differences(workspace, plan)
+    differences = read_differences(workspace, plan)
+    if plan.get("staged"):
+        return {
+            name: staged.decide(sample, len(taken), plan["alpha"], name in unstable)
+            for name, sample in differences.items()
+        }
     return hypothesis_tests.decide(
         differences,
         plan["looks"],
@@ -247,6 +259,19 @@ def compute_verdicts(
         unstable,
         plan.get("rules", 1),
     )
+
+
+def is_over(verdicts: Collection[hypothesis_tests.Verdict]) -> bool:
+    """Returns whether a plan with these verdicts needs no further look."""
+    is_final = any(isinstance(v, staged.StageVerdict) and v.is_final for v in verdicts)
+    return is_final or hypothesis_tests.all_settled(verdicts)
+
+
+def list_levels(plan: StoredPlan) -> list[float]:
+    """Returns the significance level of each of a plan's looks."""
+    if plan.get("staged"):
+        return staged.list_levels(plan["looks"], plan["alpha"])
+    return hypothesis_tests.look_levels(plan["looks"], plan["alpha"])
 
 
 def is_better(plan: StoredPlan, verdict: hypothesis_tests.Verdict) -> bool | None:
@@ -267,8 +292,7 @@ def summarize(workspace: Workspace, plan: StoredPlan) -> dict[str, Any]:
         for name, verdict in verdicts.items()
     }
     taken = len(completed_looks(workspace, plan))
-    settled = hypothesis_tests.all_settled(verdicts.values())
-    over = taken == len(plan["looks"]) or settled
+    over = taken == len(plan["looks"]) or is_over(verdicts.values())
     return {
         "stage": plan["stage"],
         "runs": counts,

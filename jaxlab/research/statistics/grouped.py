@@ -99,6 +99,12 @@ class GroupedSample:
         """Whether the statistic exists without each one of the groups."""
         return bool(np.isfinite(self.without_sg).all())
 
+    @property
+    def pseudo_values_sg(self) -> np.ndarray:
+        """The jackknife's pseudo-values, whose variance is like that of rows."""
+        groups = self.without_sg.shape[1]
+        return groups * self.difference_s[:, None] - (groups - 1) * self.without_sg
+
     def test_difference(self) -> float:
         """Returns the two-sided p-value for the null hypothesis of no difference."""
         return min(1.0, 2 * self._find_tail(lambda low, high: low > 0 or high < 0))

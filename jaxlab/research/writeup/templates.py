@@ -278,7 +278,9 @@ def _describe_tests(plan: StoredPlan, n: int, rows: row_scores.Record) -> str:
     if rows.get("groups"):
         test += f" over {{fact:p{n}.groups}} groups of evaluation samples"
     text = f"The arms are compared by {test}"
-    if len(plan["looks"]) > 1:
+    if plan.get("staged"):
+        text += f", at up to {f}looks}} preregistered analyses that share alpha equally"
+    elif len(plan["looks"]) > 1:
         text += (
             f", at {f}looks}} preregistered analyses, stopping at the first "
             "conclusive one under O'Brien-Fleming alpha spending "

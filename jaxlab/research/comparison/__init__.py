@@ -1,0 +1,1 @@
+"""The parts of `compare`, which tests what merging a branch would do."""
