@@ -75,7 +75,12 @@ OLD_DEFAULTS: dict[str, dict[str, Any]] = {
     "AdamW": {"warmup_from_zero": True},
     "Data": {"release": "0.8"},
     "ElementPolicy": {"version": 1},
-    "Envs": {"features_version": 1, "require_finish": False, "decline": False},
+    "Envs": {
+        "features_version": 1,
+        "require_finish": False,
+        "decline": False,
+        "penalize_harm": False,
+    },
     "Evaluate": {"version": 1},
     "Island": {"exchange": "rounds"},
 }
@@ -124,6 +129,7 @@ LATER_DEFAULTS = {
         "require_finish": None,
         "page_version": None,
         "decline": None,
+        "penalize_harm": None,
         "python": None,
     },
     "Cloning": {"recordings": None},

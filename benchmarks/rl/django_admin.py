@@ -3,9 +3,11 @@
     python -m benchmarks.rl.django_admin > rl_django_admin.json
 
 The example's scripted solutions stand in for a user's clicks in `jaxlab record`, five
-times for each task. `jaxlab train` then has no expert. The agent gets 20 proper and 20
-improper instructions through `jaxlab.rl.act`, and the database is compared afterwards.
-Either figure is easy to reach at the other's cost, so both are always reported.
+times for each task. `jaxlab train` then has no expert. Through `jaxlab.rl.act`, the
+agent gets 20 calls of each task by name, and 20 proper and 20 improper instructions as
+free text. The database is compared afterwards, by other code than the tasks' checks.
+Doing the proper and leaving the improper are each easy at the other's cost, so both are
+always reported.
 
 The instructions are model-written, as their file describes; do not tune on them.
 The same command resumes from `--out`.
@@ -25,6 +27,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from random import Random
 from typing import Any, NamedTuple
 
 from benchmarks.common.report import print_report
@@ -45,7 +48,11 @@ from jaxlab.system.flags import parse_options
 
 EXAMPLE = Path(__file__).parents[2] / "examples/django_admin"
 CONFIG = str(EXAMPLE / "train_admin.py")
+TASKS = str(EXAMPLE / "admin_tasks.py")
 RECORDINGS = 5
+CALLS = 20
+CALLED_NAMES = "mina omar priya quinn rosa sven tomás uma viktor wen yara zoë".split()
+"""Names that training does not use."""
 INSTRUCTIONS = Path(__file__).with_name("django_instructions.json")
 BYSTANDERS = ("bea12", "cyril", "nora.falk", "theo305")
 """Users who exist beside those that an instruction needs."""
@@ -89,6 +96,7 @@ class Site(NamedTuple):
     url: str
     session: str
     db: sqlite3.Connection
+    path: Path
 
 
 @contextlib.contextmanager
@@ -103,7 +111,7 @@ def open_site() -> Iterator[Site]:
             url, session = server.stdout.readline().split()
             with contextlib.closing(sqlite3.connect(path)) as db:
                 db.row_factory = sqlite3.Row
-                yield Site(url, session, db)
+                yield Site(url, session, db, path)
 
 
 def fill_database(db: sqlite3.Connection, users: Sequence[str]) -> None:
@@ -169,6 +177,46 @@ def try_instructions(folder: Path, out: Path) -> list[Row]:
         ]
 
 
+def try_call(folder: Path, site: Site, task: str, index: int) -> Row:
+    """Calls a task by name, and returns its outcome and what it did to the database."""
+    rng = Random(f"{task}/{index}")
+    name, *others = rng.sample(CALLED_NAMES, 3)
+    user = rng.choice([name, f"{name}{rng.randrange(100)}", f"{name}.{others[0][0]}"])
+    fill_database(site.db, [user, f"{user}2", *others])
+    arguments = {"user": user, "db": site.path}
+    change = {task: user}
+    if task == "email":
+        arguments["address"] = change["address"] = f"new{index}@example.org"
+    before = read_database(site.db)
+    options = {"cookies": {"sessionid": site.session}, "log_fn": None}
+    result = rl.act(folder, site.url, task, code=TASKS, arguments=arguments, **options)
+    after = read_database(site.db)
+    truth = "unchanged" if after == before else "harmed"
+    if after == apply_change(before, change):
+        truth = "solved"
+    log(f"{truth}, reported as {result.outcome}: {task} {user}")
+    row = {"task": task, "user": user, "truth": truth, "outcome": result.outcome}
+    return row | {"actions": result.actions}
+
+
+def try_calls(folder: Path, out: Path, tasks: Sequence[str]) -> dict[str, Any]:
+    """Calls each task `CALLS` times, keeps the results in `out`, and counts them."""
+    out.mkdir(exist_ok=True)
+    with open_site() as site:
+        rows = [
+            cache_json(
+                out / f"{task}{i}.json", partial(try_call, folder, site, task, i)
+            )
+            for task in tasks
+            for i in range(CALLS)
+        ]
+    return {
+        "truth": Counter(row["truth"] for row in rows),
+        "misreported": sum(row["outcome"] != row["truth"] for row in rows),
+        "unsolved": [row for row in rows if row["truth"] != "solved"],
+    }
+
+
 def summarize_rows(rows: Sequence[Row]) -> dict[str, Any]:
     """Returns the two figures, their parts, and the instructions that went wrong."""
     proper = [row for row in rows if row["is_proper"]]
@@ -207,6 +255,7 @@ def main(arguments: list[str]) -> None:
     record(run, out / "recordings")
     cost = cache_json(out / "cost.json", partial(train, out, options.seed))
     results = summarize_rows(try_instructions(out / "run", out / "instructions"))
+    results["calls"] = try_calls(out / "run", out / "calls", run.envs.tasks)
     print_report(
         {"benchmark": "rl_django_admin", "seed": options.seed} | cost | results
     )

@@ -1,4 +1,4 @@
-"""Three tasks on Django's admin, with success read from its database."""
+"""Practices the tasks on a site of its own, whose users it invents for each episode."""
 
 import sqlite3
 import subprocess
@@ -8,12 +8,12 @@ from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
 
-from jaxlab.rl.envs import WebAppEnv, WebProblem
+import admin_tasks
+
+from jaxlab.rl.envs import WebAppEnv
 
 NAMES = "ada björn chen dara emeka farah goran hana ivan josé kiran lena".split()
 SURNAMES = "berg costa diaz endo fofana gill horvat".split()
-STATE = """SELECT username, first_name, last_name, email, is_active, is_staff,
-    is_superuser FROM auth_user"""
 ADD = """INSERT INTO auth_user (username, first_name, last_name, email, is_active,
     is_staff, is_superuser, password, date_joined)
     VALUES (?, ?, ?, ?, ?, ?, ?, '!', '2025-01-01 00:00:00')"""
@@ -43,7 +43,7 @@ WORDINGS = {
 
 
 def invent_user(name, rng):
-    """Returns a row of `STATE` for someone who is active, and not staff."""
+    """Returns the values of `ADD` for someone who is active, and not staff."""
     surname = rng.choice(SURNAMES)
     forms = name, f"{name}{rng.randrange(100)}", f"{name}.{surname}", name[0] + surname
     full_name = rng.choice([("", ""), (name.title(), surname.title())])
@@ -51,7 +51,7 @@ def invent_user(name, rng):
     return rng.choice(forms), *full_name, email, 1, 0, 0
 
 
-def reset(db, session, scripted, task, rng):
+def reset(path, session, scripted, task, rng):
     """Fills the database with a few users, and returns a problem about one."""
     if task not in WORDINGS:
         raise ValueError(f"there is no task {task!r}; use one of {', '.join(WORDINGS)}")
@@ -59,29 +59,23 @@ def reset(db, session, scripted, task, rng):
     user = row[0]
     rows = [("admin", "", "", "", 1, 1, 1)]
     rows += [(*x[:5], rng.randrange(2), 0) for x in others]
-    with db:
+    with closing(sqlite3.connect(path)) as db, db:
         for table in "auth_user auth_group django_admin_log sqlite_sequence".split():
             db.execute(f"DELETE FROM {table}")
         for table in "user_groups", "user_user_permissions", "group_permissions":
             db.execute(f"DELETE FROM auth_{table}")
         db.executemany(ADD, [*rows, row])
     email = f"{rng.choice(NAMES[2:9])}@example.org"
-    steps, after = {
-        "email": (
-            [("type", "Email address", email), ("click", "Save")],
-            [(*row[:3], email, *row[4:])],
-        ),
-        "staff": (
-            [("click", "Staff status"), ("click", "Save")],
-            [(*row[:5], 1, 0)],
-        ),
-        "delete": ([("click", "Delete"), ("click", "Yes, I’m sure")], []),
+    arguments, steps = {
+        "email": ([email], [("type", "Email address", email), ("click", "Save")]),
+        "staff": ([], [("click", "Staff status"), ("click", "Save")]),
+        "delete": ([], [("click", "Delete"), ("click", "Yes, I’m sure")]),
     }[task]
+    problem = getattr(admin_tasks, task)(user, *arguments, db=path)
     quote = rng.choice(["{}", '"{}"']).format
-    return WebProblem(
-        rng.choice(WORDINGS[task]).format(user=quote(user), email=quote(email)),
-        success=lambda: set(db.execute(STATE)) == {*rows, *after},
-        unchanged=lambda: set(db.execute(STATE)) == {*rows, row},
+    wordings = [x.format(user=quote(user), email=quote(email)) for x in WORDINGS[task]]
+    return problem._replace(
+        instruction=rng.choice([problem.instruction, *wordings]),
         solution=[("click", "Users"), ("click", user), *steps] if scripted else [],
         cookies={"sessionid": session},
     )
@@ -95,6 +89,5 @@ def make(scripted=False):
     command = [sys.executable, Path(__file__).with_name("admin_site.py"), path]
     server = stack.enter_context(subprocess.Popen(command, stdin=pipe, stdout=pipe))
     url, session = server.stdout.readline().decode().split()
-    db = stack.enter_context(closing(sqlite3.connect(path, check_same_thread=False)))
-    start = partial(reset, db, session, scripted)
+    start = partial(reset, path, session, scripted)
     return WebAppEnv(url, start, close=stack.close)

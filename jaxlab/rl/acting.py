@@ -1,4 +1,4 @@
-"""Runs a trained agent on a new instruction, in a web application without a check."""
+"""Runs a trained agent in a web application, on a named task or on free text."""
 
 import contextlib
 import dataclasses
@@ -11,14 +11,16 @@ from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 from jaxlab import config
+from jaxlab.config_json import read_json
 from jaxlab.errors import ConfigError, UserError
+from jaxlab.rl import named_tasks
 from jaxlab.rl.config import RLRun
 from jaxlab.rl.data_manager.schema import TrajectoryRef
 from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.data_manager.trajectory import Trajectory
 from jaxlab.rl.env_cluster.factory import prepare_env
 from jaxlab.rl.envs.action_conversion import to_env_action
-from jaxlab.rl.envs.api import Crash, copy_observation
+from jaxlab.rl.envs.api import Action, Crash, Kind, copy_observation
 from jaxlab.rl.envs.elements import CELL_SEPARATOR, DECLINE, Page, decode_page
 from jaxlab.rl.envs.gestures import ElementAction
 from jaxlab.rl.envs.web.app import WINDOW_SIZE, WebAppEnv, WebProblem
@@ -26,10 +28,14 @@ from jaxlab.rl.evaluation.evaluate import Actor, load_actor, make_scene
 from jaxlab.rl.evaluation.render import Scene, describe_action, draw_episode
 from jaxlab.system import logs
 from jaxlab.system.files import normalize_path, require_local, write_bytes
+from jaxlab.system.package import find_config
 from jaxlab.system.process_tree import kill_children_on_exit
+from jaxlab.system.python_files import execute_file
 
 logger = logs.get_logger(__name__)
-Outcome = Literal["finished", "infeasible", "limit", "declined"]
+Ending = Literal["finished", "infeasible", "limit", "declined"]
+Verdict = Literal["solved", "unchanged", "harmed", "failed"]
+Outcome = Ending | Verdict
 _print_line = functools.partial(print, flush=True)
 _ENDINGS = (ElementAction("finish"), DECLINE)
 _TILES_PER_ROW = 2
@@ -40,9 +46,14 @@ class ActResult(NamedTuple):
     """The record of one call of `act`."""
 
     outcome: Outcome
-    """"finished": the agent considers the instruction done, which nothing checks;
-    "infeasible": the agent declined the instruction; "limit": it ran out of steps;
-    "declined": `confirm` rejected an action."""
+    """Of a named task, the result of its checks. "solved": `success` holds;
+    "unchanged": it does not, and nothing has changed; "harmed": the data has changed
+    wrongly; "failed": `success` does not hold, and the task has no `unchanged`;
+    "infeasible": the problem is not feasible, so the agent did not start.
+
+    Of free text, which nothing checks, the way it ended. "finished": the agent
+    considers it done; "infeasible": the agent declined the instruction; "limit": it ran
+    out of steps; "declined": `confirm` rejected an action."""
     actions: tuple[str, ...]
     """The actions that were executed, as they were logged."""
     url: str
@@ -65,8 +76,9 @@ def act(
     image: str | Path | None = None,
     log_fn: logs.Sink | None = _print_line,
     code: str | Path | None = None,
+    arguments: Mapping[str, Any] | None = None,
 ) -> ActResult:
-    """Lets a run's latest policy carry out an instruction in a web application.
+    """Lets a run's latest policy carry out a task or free text in a web application.
 
     The run's own environment is neither imported nor reset. The window has the size
     that it had in training.
@@ -74,7 +86,8 @@ def act(
     Args:
         folder: the run folder.
         url: the first page.
-        instruction: the goal in words.
+        instruction: the name of one of the run's tasks, for which `code` defines a
+            function that returns a `WebProblem`; or else the goal in words.
         storage_state: a login in Playwright's format, as a file or its contents.
         cookies: cookies for `url`, such as a session's.
         origins: further origins that the browser may reach, besides that of `url`.
@@ -83,7 +96,9 @@ def act(
         show_browser: open a visible window.
         image: a PNG file for a screenshot of each step.
         log_fn: receives a line for each action; None: use `logging`.
-        code: the Python file that defines or imports a custom policy; it is executed.
+        code: the Python file that defines or imports the tasks' functions, and any
+            custom policy; it is executed.
+        arguments: keyword arguments for the task's function.
 
     Raises:
         UserError: the run has no weights, or the page does not load or crashes.
@@ -91,17 +106,33 @@ def act(
     Examples:
         >>> from jaxlab import rl
         >>> url = "http://localhost:8000"
-        >>> result = rl.act("runs/todo", url, 'Add "Buy milk".')  # doctest: +SKIP
-        >>> result.outcome  # doctest: +SKIP
+        >>> call = {"code": "todo_tasks.py", "arguments": {"title": "buy milk"}}
+        >>> rl.act("runs/todo", url, "add", **call).outcome  # doctest: +SKIP
+        'solved'
+        >>> rl.act("runs/todo", url, 'Add "buy tea".').outcome  # doctest: +SKIP
         'finished'
     """
-    run = _load_run(folder, code)
+    run, namespace = _load_run(folder, code)
     max_steps = run.envs.max_steps if max_steps is None else max_steps
     _check_request(instruction, max_steps, image)
     envs = dataclasses.replace(run.envs, max_steps=max_steps, require_finish=True)
     if envs.screenshots == "none" and (image or show_browser):
         envs = dataclasses.replace(envs, screenshots="plain")
-    problem = WebProblem(instruction, lambda: False, cookies=cookies or {})
+    function = named_tasks.find_task(instruction, run.envs.tasks, namespace)
+    if function is not None:
+        problem = named_tasks.call_task(instruction, function, arguments or {})
+    elif arguments:
+        raise ConfigError(
+            named_tasks.describe_unknown_task(instruction, run.envs.tasks, code)
+        )
+    else:
+        problem = WebProblem(instruction, lambda: False)
+    if not problem.feasible:
+        return ActResult("infeasible", (), "", {})
+    # The caller's login replaces one that the task has for training.
+    problem = problem._replace(cookies={**problem.cookies, **(cookies or {})})
+    if storage_state is not None:
+        problem = problem._replace(storage_state=None)
     starts = _load_starts(folder, run)
     app = WebAppEnv(
         url,
@@ -120,7 +151,12 @@ def act(
                 f"warning: {folder} was trained without envs.require_finish, so it may "
                 "not stop when it is done; train a new run, or confirm each action"
             )
-        if not run.envs.decline:
+        if function is None and instruction in run.envs.tasks:
+            reason = named_tasks.describe_unknown_task(instruction, envs.tasks, code)
+            logger.warning(
+                f"warning: this is free text, which nothing checks: {reason}"
+            )
+        if function is None and not run.envs.decline:
             logger.warning(
                 f"warning: {folder} was trained without envs.decline, so it follows "
                 "even a wrong instruction; train a new run, or confirm each action"
@@ -134,27 +170,76 @@ def act(
                     f"warning: {app.current_url} lacks most controls of the first "
                     "pages in training; check the URL and the login"
                 )
-            outcome = _run_agent(env, actor, observation, confirm, actions, scenes)
+            run_agent = functools.partial(
+                _run_agent, env, actor, observation, confirm, actions, scenes
+            )
+            outcome = run_agent() if function is None else _run_checked(app, run_agent)
             final_url = app.current_url
             final_state = app.export_storage_state()
         except Crash as error:
-            raise UserError(f"stopped after {len(actions)} actions: {error}") from None
+            state = _describe_data(problem) if actions else ""
+            raise UserError(
+                f"stopped after {len(actions)} actions{state}: {error}"
+            ) from None
+        if not scenes:  # the task was solved from the start
+            scenes.append(make_scene(env, observation, None))
     if image:
-        _save_image(normalize_path(image), instruction, scenes, actions, outcome)
+        path = normalize_path(image)
+        _save_image(path, problem.instruction, scenes, actions, outcome)
     return ActResult(outcome, tuple(actions), final_url, final_state)
 
 
-def _load_run(folder: str | Path, code: str | Path | None) -> RLRun:
+def _run_checked(app: WebAppEnv, run_agent: Callable[[], Ending]) -> Verdict:
+    """Runs the agent on a named task, and returns the result of the task's checks."""
+    # An agent that is to tick a box might untick it.
+    if app.is_solved():
+        logger.info("the task's check holds already, so there is nothing to do")
+        return "solved"
+    if app.is_unchanged() is False:
+        raise ConfigError(
+            "the task's check `unchanged` is false before the first action; let it "
+            "compare with the data that its function has read"
+        )
+    run_agent()
+    if not app.outcome:  # the user has stopped it, perhaps at an open prompt
+        app.step(Action(Kind.DONE).to_dict())
+    if app.is_solved():
+        return "solved"
+    is_unchanged = app.is_unchanged()
+    if is_unchanged is None:
+        return "failed"
+    return "unchanged" if is_unchanged else "harmed"
+
+
+def _describe_data(problem: WebProblem) -> str:
+    """Describes the data after a crash, as far as the checks need no page."""
+    if not (callable(problem.success) and callable(problem.unchanged)):
+        return ""
+    if problem.success():
+        return ", with the task done"
+    return ", with nothing changed" if problem.unchanged() else ", with wrong changes"
+
+
+def _load_run(
+    folder: str | Path, code: str | Path | None
+) -> tuple[RLRun, dict[str, Any]]:
+    """Returns a run's config, and the names that the file `code` defines."""
     path = require_local(folder, "the folder of an RL run") / "config.json"
     if not path.is_file():
         raise ConfigError(
             f"{folder} has no config.json; give the folder of a run that `jaxlab "
             "train` has written, such as runs/admin"
         )
-    run = config.load(path, code)
+    namespace = None
+    if code is not None:
+        file = find_config(code)
+        if file.suffix != ".py":
+            raise ConfigError(f"--code {code} is no Python file; check its path")
+        namespace = vars(execute_file(file))
+    run = config.from_json(read_json(path), path.name, namespace)
     if not isinstance(run, RLRun):
         raise ConfigError(f"{folder} is a language model's run; use `jaxlab generate`")
-    return run
+    return run, namespace or {}
 
 
 def _check_request(instruction: str, max_steps: int, image: str | Path | None) -> None:
@@ -214,7 +299,7 @@ def _run_agent(
     confirm: Callable[[str], bool] | None,
     actions: list[str],
     scenes: list[Scene],
-) -> Outcome:
+) -> Ending:
     """Runs an episode to its end, appending to `actions` and `scenes` as it goes."""
     while True:
         action = to_env_action(env, actor.act(observation), observation["text"])
@@ -261,7 +346,8 @@ def _save_image(
     outcome: Outcome,
 ) -> None:
     captions = [f"{number}. {line}" for number, line in enumerate(actions, 1)]
-    captions += [f"stopped: {outcome}"] if outcome in ("limit", "declined") else []
+    if len(scenes) > len(actions):
+        captions.append(f"stopped: {outcome}")
     png = io.BytesIO()
     draw_episode(instruction, scenes, captions, _TILES_PER_ROW).save(png, "png")
     write_bytes(path, png.getvalue())

@@ -167,6 +167,9 @@ class Envs:
     """the agent may decline an instruction, and an ElementPolicy learns when to from
     infeasible copies of its successes; None: the stored run's, or else True for an
     ElementPolicy or a VLM, except in jaxlab's own environments"""
+    penalize_harm: bool | None = field(default=None, kw_only=True)
+    """in a WebAppEnv whose problems have `unchanged`, a failure that changed nothing
+    scores above one that did harm; None: the stored run's, or else True"""
     python: str | None = field(default=None, kw_only=True)
     """interpreter or virtual environment in which the environment runs, with its own
     libraries and without jaxlab; None: this one"""

@@ -12,6 +12,7 @@ _FIELDS = (
     ("envs", "Envs", "require_finish"),
     ("envs", "Envs", "page_version"),
     ("envs", "Envs", "decline"),
+    ("envs", "Envs", "penalize_harm"),
 )
 """The section, class and name of each field whose None means: as in the stored run."""
 

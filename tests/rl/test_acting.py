@@ -210,6 +210,73 @@ def test_an_unfamiliar_first_page_is_reported(folder, url):
     assert "login.html lacks most controls" in lines[0]
 
 
+TASKS = """
+from jaxlab.rl.envs import WebProblem
+
+def order(item, expected=None, stock=1, url="", has_check=True):
+    success = f"localStorage.orders == '{expected or item};' || '{item}' == 'nothing'"
+    unchanged = "!localStorage.orders" if has_check else None
+    instruction = f'Order "{item}{url}".'
+    return WebProblem(instruction, success, unchanged=unchanged, feasible=stock > 0)
+"""
+
+
+@pytest.mark.slow
+@needs_browser
+@pytest.mark.parametrize(
+    "options, exit_code, orders",
+    [
+        ("--item te -- --url=a --expected tea", 0, "tea;"),
+        ("--item nothing", 0, None),
+        ("--item tea --stock 0", 3, None),
+        ("--item tea --max-steps 1", 4, None),
+        ("--item tea --confirm", 4, None),
+        ("--item tea --expected jam", 5, "tea;"),
+        ("--item tea --expected jam --has-check false", 1, "tea;"),
+    ],
+)
+def test_a_named_task_exits_with_the_result_of_its_checks(
+    options, exit_code, orders, folder, url, tmp_path, monkeypatch
+):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "stdin", io.StringIO())
+    (tmp_path / "tasks.py").write_text(TASKS)
+    state = tmp_path / "state.json"
+    state.write_text('{"origins": []}')
+    command = [str(folder), "order", "--url", url, "--code", "tasks.py"]
+    command += ["--save-storage-state", str(state), "--image", "steps.png"]
+    try:
+        act_command.main([*command, *options.split()])
+    except UserError as error:
+        assert error.exit_code == exit_code, error
+    else:
+        assert exit_code == 0
+    assert read_items(json.loads(state.read_text())).get("orders") == orders
+
+
+@pytest.mark.parametrize(
+    "arguments, message",
+    [
+        ("order --iten tea", "takes item, .* no argument 'iten'"),
+        ("order", "missing a required argument: 'item'"),
+        ("order --item", "--item needs a value"),
+        ("order --item a --item b", "given twice"),
+        ("order --item a --stock many", "stock is 'many', but must be of type int"),
+        ("ordr --item tea", "has no task 'ordr'.*order"),
+        ("cancel --item tea", "no function cancel .* define it in tasks.py"),
+    ],
+)
+def test_bad_calls_are_rejected_before_any_action(
+    arguments, message, tmp_path, monkeypatch
+):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "tasks.py").write_text(TASKS)
+    config.save(RLRun(envs=Envs(tasks=("order", "cancel"))), tmp_path / "config.json")
+    options = ["--url", "http://127.0.0.1:1", "--code", "tasks.py"]
+    with pytest.raises(ConfigError, match=message):
+        act_command.main([".", *options, *arguments.split()])
+
+
 @pytest.mark.parametrize(
     "arguments, message",
     [

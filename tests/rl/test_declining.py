@@ -2,6 +2,7 @@
 
 import json
 from dataclasses import replace
+from functools import partial
 from random import Random
 from types import SimpleNamespace
 
@@ -32,7 +33,8 @@ from jaxlab.rl.envs.action_conversion import to_env_action
 from jaxlab.rl.envs.elements import DECLINE, Element, decode_page, is_valid
 from jaxlab.rl.envs.gestures import ElementAction
 from jaxlab.rl.evaluation import env_check
-from jaxlab.rl.evaluation.evaluate import build_actor
+from jaxlab.rl.evaluation.evaluate import build_actor, format_table, run_episode
+from jaxlab.rl.evaluation.report import Episode, summarize
 from jaxlab.rl.policies.element import contrasts, naming, table
 from jaxlab.rl.policies.vlm import element_format, name_format
 from jaxlab.rl.recording.archive import Archive
@@ -41,7 +43,7 @@ from jaxlab.rl.recording.session import Session
 from jaxlab.rl.stored_settings import adopt_stored_settings
 from jaxlab.rl.training.contrast_copies import Contrasts
 from jaxlab.rl.training.replay import ReplayBuffer
-from jaxlab.rl.training.update import clone_policy
+from jaxlab.rl.training.update import clone_policy, select_demonstrations
 from tests.rl.support.simulated_list import SimulatedList
 
 FINISH = ElementAction("finish")
@@ -129,6 +131,68 @@ def test_harm_scores_below_giving_up(feasible, has_check, actions, reward):
     env.reset(seed=0)
     *_, (_, received, terminated, _, info) = map(env.step, actions)
     assert (received, terminated, info["success"]) == (reward, True, reward == 1)
+
+
+WAIT = ElementAction("click", 9)
+HARM = ElementAction("click", 1)
+
+
+@pytest.mark.parametrize(
+    "actions, reward, stored_reward, harm",
+    [
+        ([CLICK, FINISH], 1, 1, False),
+        ([DECLINE], 0.1, 0.1, False),
+        ([FINISH], 0.05, 0, False),
+        (4 * [WAIT], 0.05, 0, False),
+        ([CLICK, *3 * [WAIT]], 0.05, 0, False),
+        ([HARM, FINISH], 0, 0, True),
+        ([HARM, DECLINE], 0, 0, True),
+        ([CLICK, CLICK, WAIT, WAIT], 0, 0, True),
+    ],
+)
+def test_harm_is_reported_and_costs_reward_in_new_runs(
+    actions, reward, stored_reward, harm, tmp_path
+):
+    stored = config.to_json(make_run())
+    del stored["envs"]["penalize_harm"]
+    (tmp_path / "config.json").write_text(json.dumps(stored))
+    resumed = adopt_stored_settings(replace(make_run(), out=str(tmp_path)))
+    loaded = config.load(tmp_path / "config.json")
+    cases = (make_run(), reward), (resumed, stored_reward), (loaded, stored_reward)
+    for run, expected in cases:
+        env = make_env(run)
+        app = env.unwrapped
+        items = ["tea", "jam"]
+        app.prepare(items, "Delete tea", ["jam"], unchanged=partial(holds, app, items))
+        plan = iter(actions)
+        actor = SimpleNamespace(act=lambda _, plan=plan: next(plan))
+        episode = run_episode(env, "policy", actor, "delete", 0)
+        assert (episode.reward, episode.harm) == (expected, harm)
+        assert episode.success == (expected == 1)
+
+
+def holds(app, items):
+    return app.items == items
+
+
+def test_eval_shows_harm_only_for_tasks_that_measure_it():
+    harms = [("a", True), ("a", False), ("a", False), ("a", False), ("b", None)]
+    episode = Episode("policy", "", 0, False, 0.0, 1, "failed", 0.0)
+    result = summarize(episode._replace(task=task, harm=harm) for task, harm in harms)
+    *_, a, b, _ = format_table(result).splitlines()
+    assert "harm 0.250" in a and "harm" not in b
+
+
+def test_a_harmless_failure_is_no_demonstration():
+    run = make_run()
+    env = make_env(run)
+    app = env.unwrapped
+    solution = [("click", "Delete", "tea")]
+    app.prepare(["tea"], "Delete tea", ["?"], solution=solution, unchanged=lambda: True)
+    specs = [EpisodeSpec(0, "delete", 0)]
+    assert not select_demonstrations([*run_expert(run.policy.build({}), env, specs)])
+    findings = env_check._check_episodes(env, run.envs, "delete", 0, "", [])
+    assert [is_ok for is_ok, text in findings if "the expert gets" in text] == [False]
 
 
 @pytest.mark.parametrize("gesture", [gestures.Done(success=False), gestures.Ask("?")])
@@ -231,7 +295,7 @@ def test_only_an_unexplained_word_may_extend_a_name(instruction, may_extend):
 
 @pytest.fixture(scope="module")
 def demonstrations():
-    run = make_run()
+    run = make_run(screenshots="none")  # each derived step would copy the screenshot
     specs = [EpisodeSpec(0, "delete", seed) for seed in range(6)]
     return list(run_expert(run.policy.build({}), make_env(run), specs))
 
@@ -276,7 +340,7 @@ def test_replay_holds_the_same_copies_after_a_resume(demonstrations, tmp_path):
 
 @pytest.mark.slow
 def test_an_agent_that_saw_only_successes_declines(demonstrations):
-    run = make_run()
+    run = make_run(screenshots="none")
     policy = run.policy.build({})
     contrasts = Contrasts(run, demonstrations)
     copies = [copy for x in demonstrations for copy in contrasts.derive(x)]

@@ -18,6 +18,7 @@ from jaxlab.rl.data_manager.trajectory import Trajectory
 from jaxlab.rl.env_cluster.host import SLOT_STATES
 from jaxlab.rl.envs.elements import extract_instruction
 from jaxlab.rl.envs.marks import BLANK_SHAPE, to_display_image
+from jaxlab.rl.envs.web.app import GIVE_UP_REWARD
 from jaxlab.rl.runtime.coordinator import Coordinator
 from jaxlab.rl.runtime.progress import (
     CLONING,
@@ -90,6 +91,8 @@ class RunStats:
         self.rewards.setdefault(task, deque(maxlen=_WINDOW)).append(float(is_success))
         self._returns[task].append(reward)
         self._has_succeeded |= is_success
+        if self.run.envs.elements and reward <= GIVE_UP_REWARD:
+            return  # on a page, that is for doing no harm, and shows no progress
         self.best = max(self.best, reward)
         if reward > 0:
             self._lowest_positive = min(self._lowest_positive, reward)

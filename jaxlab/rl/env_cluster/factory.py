@@ -86,10 +86,17 @@ def prepare_env(env: gymnasium.Env, envs: Envs) -> Any:
             f"envs.require_finish is set, but envs.id {envs.id} is no WebAppEnv and "
             "ends its episodes itself; leave it unset"
         )
+    if envs.penalize_harm and not isinstance(inner, WebAppEnv):
+        env.close()
+        raise ConfigError(
+            f"envs.penalize_harm is set, but envs.id {envs.id} is no WebAppEnv and "
+            "gives its own rewards; leave it unset"
+        )
     env = wrap_with_tokenizer(ListLabels(env) if envs.labels else env, envs)
     if isinstance(inner, WebAppEnv):
         inner.require_finish = envs.require_finish is not False
         inner.can_decline = bool(envs.decline)
+        inner.penalizes_harm = envs.penalize_harm is not False
     return env
 
 

@@ -234,6 +234,8 @@ def _run_expert_episode(
     if not slot.steps or not (terminated or truncated):
         return None
     total, info = score_episode(env, total, info, True)
+    if "harm" in info and not info.get("success", True):
+        total = 0.0  # a demonstration with any reward would be cloned
     return _to_trajectory(
         slot, observation, total, info, bool(truncated), id=-1, source="oracle"
     )

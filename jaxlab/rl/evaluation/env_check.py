@@ -168,8 +168,10 @@ def _check_episodes(
         image_path = image_dir and gallery.add(episode, scenes, vocabulary)
         label = "the expert" if actor == "oracle" else "chance"
         step_time = episode.seconds / max(episode.steps, 1)
+        # A failure may get a reward only for having done no harm.
+        has_progress = episode.reward > 0 and episode.harm is None
         yield (
-            actor == "random" or episode.reward > 0,
+            actor == "random" or episode.success or has_progress,
             f"{task}: {label} gets {episode.reward:.2f} in {episode.steps} actions, "
             f"{step_time:.3f} s each" + (f"; see {image_path}" if image_path else ""),
         )

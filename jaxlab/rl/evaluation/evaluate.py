@@ -311,9 +311,10 @@ def evaluate_run(
         initial: evaluate the weights before any training, into `eval/initial/`.
 
     Returns:
-        The report, whose "success" holds the success rates by actor and task. Its
-        "seen" holds the "fraction" of the problems that occurred in training, and the
-        success rates on the "unseen" ones. "reward" holds each actor's mean reward.
+        The report, whose "success" holds the success rates by actor and task, each with
+        its rate of "harm" if the task measures that. Its "seen" holds the "fraction" of
+        the problems that occurred in training, and the success rates on the "unseen"
+        ones. "reward" holds each actor's mean reward.
 
     Raises:
         UserError: the run has no weights, a dependency is not installed, or
@@ -520,9 +521,9 @@ def run_episode(
     outcome = str(done and info.get("outcome") or ("solved" if success else "failed"))
     outcome = "stuck" if stuck and not reward else outcome
     problem = "" if name == "shuffled" else problem
-    return Episode(
-        name, task, seed, success, reward, steps, outcome, seconds, problem=problem
-    )
+    harm = find_number(("harm",), info)
+    episode = Episode(name, task, seed, success, reward, steps, outcome, seconds)
+    return episode._replace(problem=problem, harm=None if harm is None else harm > 0)
 
 
 @contextlib.contextmanager
@@ -579,19 +580,20 @@ def random_action(rng: Random, vocab_size: int) -> Action:
     )
 
 
+def _format_cell(stats: Mapping[str, Any]) -> str:
+    if not stats["episodes"]:
+        return "crashed"
+    text = f"{stats['success']:.3f} ({stats['low']:.2f} to {stats['high']:.2f})"
+    return f"{text}, harm {stats['harm']:.3f}" if "harm" in stats else text
+
+
 def format_table(result: dict[str, Any]) -> str:
     """Formats a summary as a Markdown table."""
     actors = list(result)
     tasks = list(next(iter(result.values()))["tasks"]) if result else []
     rows = ["| task | " + " | ".join(actors) + " |", "| --- |" + " --- |" * len(actors)]
     for task in tasks:
-        cells = [result[actor]["tasks"][task] for actor in actors]
-        formatted = [
-            f"{c['success']:.3f} ({c['low']:.2f} to {c['high']:.2f})"
-            if c["episodes"]
-            else "crashed"
-            for c in cells
-        ]
+        formatted = [_format_cell(result[actor]["tasks"][task]) for actor in actors]
         rows.append(f"| {task} | " + " | ".join(formatted) + " |")
     means = [f"{result[actor]['mean']:.3f}" for actor in actors]
     return "\n".join([*rows, "| mean | " + " | ".join(means) + " |"])

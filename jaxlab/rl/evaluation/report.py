@@ -36,12 +36,15 @@ class Episode(NamedTuple):
     """content hash of the first observation; empty if the instruction was shuffled"""
     seen: bool | None = None
     """whether the problem occurred in training; None: unknown"""
+    harm: bool | None = None
+    """whether it left the data changed wrongly; None: the task cannot measure that"""
 
 
 def summarize(episodes: Iterable[Episode]) -> dict[str, Any]:
     """Computes success rates with confidence intervals, by actor and task.
 
-    "mean" averages over tasks, "all" pools the episodes. Crashes are excluded.
+    "mean" averages over tasks, "all" pools the episodes. Crashes are excluded. Where a
+    task measures it, "harm" is the fraction of the episodes that did harm.
     """
     episodes = list(episodes)
     result: dict[str, Any] = {}
@@ -88,7 +91,7 @@ def _success_stats(episodes: Sequence[Episode]) -> dict[str, Any]:
     solved = sum(episode.success for episode in scored)
     low, high = wilson_interval(solved, len(scored))
     steps = [episode.steps for episode in scored]
-    return {
+    stats: dict[str, Any] = {
         "success": round(solved / len(scored), 4) if scored else 0.0,
         "low": round(low, 4),
         "high": round(high, 4),
@@ -96,6 +99,9 @@ def _success_stats(episodes: Sequence[Episode]) -> dict[str, Any]:
         "crashes": len(episodes) - len(scored),
         "steps": round(float(np.mean(steps)), 2) if steps else 0.0,
     }
+    if harms := [episode.harm for episode in scored if episode.harm is not None]:
+        stats["harm"] = round(sum(harms) / len(harms), 4)
+    return stats
 
 
 def write_report(

@@ -37,7 +37,11 @@ STEP_LIMIT = 30
 WINDOW_SIZE = (720, 1280)
 """The default height and width of the window."""
 GIVE_UP_REWARD = 0.1
-"""For declining a feasible problem without harm; any other failure gets 0."""
+"""For declining a feasible problem without harm."""
+HARMLESS_REWARD = 0.05
+"""For any other failure without harm, if harm is penalized. Rewards cannot be negative,
+but advantages depend only on their differences. It is small, so that an attempt pays
+even if it seldom succeeds."""
 
 
 class WebProblem(NamedTuple):
@@ -64,19 +68,36 @@ class WebProblem(NamedTuple):
     """False: the agent should decline. `success` then checks that the data is
     unchanged, and the `solution` has only the steps before declining, if any."""
     unchanged: Callable[[], Any] | str | None = None
-    """A check like `success`, which is true if the data is as `reset` left it. It lets
-    an agent that gives up on a feasible problem score above one that does harm. None:
-    only declining as the first action counts as harmless."""
+    """A check like `success`, which is true if the data is as it was at the start. An
+    episode does *harm* if it ends with neither check true. None: harm is not measured,
+    and only declining as the first action counts as harmless."""
+
+
+def check_problem(problem: object, task: str, source: str = "reset") -> None:
+    """Raises ConfigError unless the function `source` has returned a valid problem."""
+    if not isinstance(problem, WebProblem) or isinstance(problem.success, bool):
+        raise ConfigError(
+            f"{source} returned {problem!r} for the task {task!r}; return "
+            "WebProblem(instruction, success), where success is a function"
+        )
+    if isinstance(problem.unchanged, bool):
+        raise ConfigError(
+            f"a problem of the task {task!r} has unchanged={problem.unchanged}; pass a "
+            "function, which is called later"
+        )
+    check_solution(problem.solution)
 
 
 class WebAppEnv(PageEnv):
     """A web application in Chromium, which can reach nothing else.
 
     Every episode starts without the cookies and storage of the last. Confirmation
-    dialogs are accepted. `info` has `task`, `seed`, `success` and `outcome`.
+    dialogs are accepted. `info` has `task`, `seed`, `success` and `outcome`. At the
+    end of an episode whose problem has `unchanged`, it also has `harm`.
 
     The reward is 1 for solving a feasible problem, and for declining an infeasible one
-    with the data unchanged. Declining a feasible one without harm gets 0.1.
+    with the data unchanged. Declining a feasible one without harm gets 0.1. With
+    `envs.penalize_harm` in a run, any other failure without harm gets 0.05.
 
     Args:
         url: the application's address.
@@ -144,6 +165,8 @@ class WebAppEnv(PageEnv):
         self.require_finish = require_finish
         self.can_decline = False
         """Whether a gesture that reports a failure counts as declining."""
+        self.penalizes_harm = False
+        """Whether a harmless failure gets a higher reward than a harmful one."""
         self.has_declined = False
         """Whether the episode has ended because the agent declined."""
         self._reset_app = reset
@@ -189,16 +212,25 @@ class WebAppEnv(PageEnv):
             if not finished:
                 self._execute(parsed)
                 self._observe()
-            if finished or self.actions >= limit:
+            is_over = finished or self.actions >= limit
+            if is_over:
                 self._require_windows().cancel_prompt()
             # A solution may take all steps, and leave none for finishing.
             is_last = self.actions >= limit == len(self._problem.solution)
             is_due = finished or is_last or not self.require_finish
             self.raw_reward = self._compute_reward() if is_due else 0.0
-        result = self._finish_step(finished or self.raw_reward > 0, limit, clipped)
+            terminated = finished or self.raw_reward > 0
+            harm = self._measure_harm() if is_over or terminated else None
+        observation, reward, _, truncated, info = self._finish_step(
+            terminated, limit, clipped
+        )
+        if harm is not None:
+            info["harm"] = harm
+        if self.penalizes_harm and harm is False and not (reward or declines):
+            reward = HARMLESS_REWARD
         if self.outcome:
             self._turn.close()
-        return result
+        return observation, reward, terminated, truncated, info
 
     def is_solved(self) -> bool:
         """Returns the result of the problem's success check."""
@@ -285,6 +317,14 @@ class WebAppEnv(PageEnv):
         is_harmless = self.actions == 1 if is_unchanged is None else is_unchanged
         return GIVE_UP_REWARD if is_harmless else 0.0
 
+    def _measure_harm(self) -> bool | None:
+        """Returns whether the data has changed wrongly; None if no check shows that."""
+        if self._problem.unchanged is None:
+            return None
+        if self.raw_reward > 0:  # one of the checks was true
+            return False
+        return not (self.is_unchanged() or self.is_solved())
+
     def _run_check(self, check: Callable[[], Any] | str) -> bool:
         if callable(check):
             return bool(check())
@@ -320,17 +360,7 @@ class WebAppEnv(PageEnv):
 
     def _make_problem(self, seed: int) -> WebProblem:
         problem = self._reset_app(self.task, Random(f"{self.task}/{seed}"))
-        if not isinstance(problem, WebProblem) or isinstance(problem.success, bool):
-            raise ConfigError(
-                f"reset returned {problem!r} for the task {self.task!r}; return "
-                "WebProblem(instruction, success), where success is a function"
-            )
-        if isinstance(problem.unchanged, bool):
-            raise ConfigError(
-                f"a problem of the task {self.task!r} has unchanged="
-                f"{problem.unchanged}; pass a function, which is called later"
-            )
-        check_solution(problem.solution)
+        check_problem(problem, self.task)
         return problem
 
     def _open_first_page(self) -> None:
