@@ -1,10 +1,11 @@
-"""Follows docs/web_app_django.md: check, train, watch and evaluate."""
+"""Follows the guides to web applications: check, train, watch and evaluate."""
 
 import contextlib
 import importlib
 import json
 import os
 import re
+import socket
 import subprocess
 import sys
 import urllib.request
@@ -32,6 +33,30 @@ def test_guide_shows_the_example():
     shown = {i: code for i, _, code in blocks(page)}
     for path in EXAMPLE.glob("*.py"):
         assert shown[f'python title="{path.name}"'] == path.read_text().strip()
+
+
+@pytest.mark.slow
+@needs_browser
+def test_the_todo_guides_tasks_pass_the_check(tmp_path, monkeypatch, capsys):
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    for info, _, code in blocks((ROOT / "docs/web_app.md").read_text()):
+        if name := re.fullmatch(r'python title="(.*)"', info):
+            (tmp_path / name[1]).write_text(code.replace("8000", str(port)))
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+
+    def is_listening():
+        with socket.socket() as client:
+            return client.connect_ex(("127.0.0.1", port)) == 0
+
+    with subprocess.Popen([sys.executable, "todo_app.py"]) as app:
+        try:
+            wait_until(is_listening, running=[app])
+            env_command.main(["check", "train_todo.py", *SCRIPTED])
+        finally:
+            app.kill()
+    assert capsys.readouterr().out.count("the expert gets 1.00") == 2
 
 
 @pytest.fixture

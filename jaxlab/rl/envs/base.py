@@ -165,7 +165,19 @@ class ImageGesture(NamedTuple):
 
 
 class GestureEnv(BrowserEnv):
-    """An environment whose `step` accepts gestures as well as actions."""
+    """An environment whose `step` accepts gestures as well as actions.
+
+    Derive an environment for your own application from it, so that a VLM's keys and
+    text reach it. Define `reset` and `step`, set `text` to the instruction, and convert
+    each action with `to_gesture`. The desktop guide has an example.
+
+    Args:
+        task: the name of the first task.
+        max_steps: kept as an attribute; a run replaces None by `envs.max_steps`.
+        render_mode: "rgb_array" or None.
+        size: the observed image's height and width in pixels.
+        words: the instruction's length in tokens.
+    """
 
     def _to_gesture(
         self,
