@@ -61,7 +61,7 @@ from typing import TYPE_CHECKING, Annotated, Any, cast
 import tyro
 
 from jaxlab._moved.arguments import RESEARCH_COMMANDS
-from jaxlab.errors import ConfigError
+from jaxlab.errors import ConfigError, UserError
 from jaxlab.system.files import normalize_path, require_local
 from jaxlab.system.flags import parse_options, program_name
 from jaxlab.system.package import jaxlab_command
@@ -256,6 +256,7 @@ def main(arguments: list[str]) -> None:
 
 def _call_verb(name: str, argv: Sequence[str], prog: str) -> None:
     from jaxlab.research import verb_flags, verbs
+    from jaxlab.research.comparison import summary
     from jaxlab.system import logs
 
     arguments = verb_flags.parse_arguments(verbs.VERBS[name], argv, f"{prog} {name}")
@@ -265,7 +266,12 @@ def _call_verb(name: str, argv: Sequence[str], prog: str) -> None:
         if not _is_led_by_verbs(arguments["workspace"]):
             return _verify(arguments["workspace"])
     with logs.forward_to(lambda line: print(line, file=sys.stderr)):
-        result = verbs.VERBS[name](**arguments)
+        try:
+            result = verbs.VERBS[name](**arguments)
+        except UserError as error:
+            if is_markdown:
+                print(summary.format_markdown_error(str(error)))
+            raise
     if name == "compare" and not is_json:
         _print_comparison(result, is_markdown)
     else:

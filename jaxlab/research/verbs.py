@@ -14,6 +14,7 @@ import os
 import re
 import shlex
 import shutil
+import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -27,11 +28,19 @@ from jaxlab.research import (
     tree_tries,
     winner,
 )
-from jaxlab.research.comparison import clones, merge, records, requests, results
+from jaxlab.research.comparison import (
+    clones,
+    merge,
+    records,
+    requests,
+    results,
+    summary,
+)
 from jaxlab.research.experimentation import arms, environment, runner
 from jaxlab.research.experimentation.program_schema import load_program
 from jaxlab.research.llm.client import find_secrets
-from jaxlab.research.patching import outputs
+from jaxlab.research.patching import outputs, working_tree
+from jaxlab.research.patching.repository import Repository
 from jaxlab.research.statistics import alpha_spending, staged
 from jaxlab.research.statistics.attempts import fold_attempts
 from jaxlab.research.storage.journal import (
@@ -348,7 +357,7 @@ def compare(
     """
     if require not in ("better", "not-worse"):
         raise ConfigError(f"require is {require!r}, but must be better or not-worse")
-    looks = list(staged.LOOKS) if seeds is None else [seeds]
+    looks: list[int] = [*staged.LOOKS] if seeds is None else [seeds]
     options = {"parallel": parallel, "pass_env": pass_env}
     with _translate_errors(), contextlib.ExitStack() as stack:
         improvement.check_test_seeds(looks[-1])
@@ -366,27 +375,67 @@ def compare(
         clone = stack.enter_context(
             clones.open_clone(root, file, commits[0], commits[1], folder / "clone")
         )
-        probe = stack.enter_context(_open_probe(folder / "probe", clone, options))
-        inspection = requests.inspect_trees(probe, clone, looks)
-        request = inspection.request
-        result, warnings = records.find_verdict(journal, inspection, clone.trees)
-        if not request.has_change:
-            metric = load_program(clone.root / clone.config).metric
-            result = results.describe_no_test(metric, _find_alpha(journal, clone))
-        elif result is not None:
-            logger.info("this change was compared before, with this result")
-        else:
-            result = _run_comparison(journal, clone, request, options)
-            stored = dataclasses.asdict(requests.update_shared(probe, request))
-            journal.append("external", "verdict", request=stored, result=result)
-        result = result | {"warnings": [*warnings, *result["warnings"]]}
-        return results.complete(result, clone.trees, inspection.left_out, require)
+        return _judge_merge(journal, clone, looks, options, require)
 
 
 VERBS: dict[str, Callable[..., dict[str, Any]]]
 VERBS = {"open": open, "try": try_, "confirm": confirm, "retract": retract}
 VERBS |= {"apply": apply, "facts": facts, "paper": paper, "verify": verify}
 VERBS |= {"compare": compare}
+
+
+class _BaseError(UserError):
+    """BASE does not run."""
+
+
+def _judge_merge(
+    journal: Journal,
+    clone: clones.Clone,
+    looks: list[int],
+    options: dict[str, Any],
+    require: str,
+) -> dict[str, Any]:
+    """Returns the result of `compare`, for which it runs a test only if it must."""
+    folder = journal.path.parent
+    metric = load_program(clone.root / clone.config).metric
+    holdout = _name_holdout(clone)
+    with _open_probe(folder / "probe", clone, options) as probe:
+        inspection = requests.inspect_trees(probe, clone, looks)
+        request = inspection.request
+        result, warnings = records.find_verdict(journal, inspection, clone.trees)
+        if not request.has_change:
+            result = results.describe_no_test(summary.NO_DIFFERENCE, metric)
+        elif result is not None:
+            logger.info("this change was compared before, with this result")
+        else:
+            try:
+                result = _run_comparison(journal, clone, request, options)
+            except _BaseError as error:
+                # A branch that repairs its base, or adds the program, is no worse.
+                if require == "better" or not _can_run_head(folder, clone, options):
+                    raise
+                result = results.describe_no_test(summary.BASE_FAILED, metric)
+                warnings.append(str(error))
+            else:
+                stored = dataclasses.asdict(requests.update_shared(probe, request))
+                journal.append("external", "verdict", request=stored, result=result)
+    result = {"alpha_left": _find_alpha(journal, holdout)} | result
+    result["warnings"] = [*warnings, *result["warnings"]]
+    return results.complete(result, clone.trees, inspection.left_out, require)
+
+
+def _can_run_head(folder: Path, clone: clones.Clone, options: dict[str, Any]) -> bool:
+    """Returns whether the merge runs, as the baseline of a temporary study."""
+    logger.info("BASE does not run, so HEAD is checked alone")
+    config = clone.root / clone.config
+    clone.check_out_merge(load_program(config))
+    with tempfile.TemporaryDirectory(dir=folder) as study:
+        try:
+            open(study, str(config), **options)
+        except UserError as error:
+            logger.info(f"HEAD does not run either: {error}")
+            return False
+    return True
 
 
 @contextlib.contextmanager
@@ -407,15 +456,15 @@ def _open_probe(
         shutil.rmtree(folder, ignore_errors=True)
 
 
-def _name_holdout(clone: clones.Clone) -> list[str]:
+def _name_holdout(clone: clones.Clone) -> records.Holdout:
     program = load_program(clone.root / clone.config)
     return [str(clone.config.parent), program.holdout]
 
 
-def _find_alpha(journal: Journal, clone: clones.Clone) -> float:
-    """Returns the alpha that earlier comparisons on BASE's holdout have left."""
-    folder, command = _name_holdout(clone)
-    earlier = records.list_studies(journal, [folder, command])
+def _find_alpha(journal: Journal, holdout: records.Holdout) -> float:
+    """Returns the alpha that earlier comparisons on a holdout have left."""
+    _, command = holdout
+    earlier = records.list_studies(journal, holdout)
     if not earlier or not command:
         return alpha_spending.total_alpha({})
     return open(records.locate_study(journal, earlier[-1]["name"]))["alpha_left"]
@@ -436,7 +485,7 @@ def _open_comparison(
     earlier = records.list_studies(journal, holdout)
     if earlier and records.can_resume(journal, earlier[-1], request):
         return earlier[-1]
-    options = options | {"alpha": _find_alpha(journal, clone)}
+    options = options | {"alpha": _find_alpha(journal, holdout)}
     if options["alpha"] <= alpha_spending.MIN_ALPHA:
         remedy = f"{alpha_spending.NEW_HOLDOUT}, and commit that to BASE"
         raise UserError(f"earlier comparisons have left no alpha. {remedy}")
@@ -447,12 +496,13 @@ def _open_comparison(
     try:
         warnings = open(study, str(clone.root / clone.config), **options)["warnings"]
     except UserError as error:
-        if not (names := clone.list_withheld()):
-            raise
-        raise UserError(
-            f"{error} (runs lack the ignored {', '.join(names[:8])}; list inputs under "
-            f"`data` in {clone.config.name})"
-        ) from None
+        message = f"BASE does not run: {error}"
+        if names := clone.list_withheld():
+            message += (
+                f" (runs lack the ignored {', '.join(names[:8])}; list inputs under "
+                f"`data` in {clone.config.name})"
+            )
+        raise _BaseError(message) from None
     event = {"name": name, "request": stored, "holdout": holdout, "warnings": warnings}
     event["idea"] = f"Commit {clone.trees.head}."
     return journal.append("external", "study", **event).data
@@ -472,14 +522,14 @@ def _run_comparison(
     with _open_context(study) as context:
         loop = improvement.describe_loop(context)
         changes, _ = tree_tries.read_changes(context, clone.root, request.settings)
-    if (
-        not changes and not request.settings
-    ):  # the baseline has shown them to be outputs
-        result = results.describe_no_test(loop["metric"], loop["alpha_left"])
+        repository = Repository(context.workspace)
+        patch = working_tree.store_patch(repository, clone.root, changes, event["idea"])
+    if not changes and not request.settings:  # BASE's run has shown them to be outputs
+        result = results.describe_no_test(summary.NO_DIFFERENCE, loop["metric"])
         return result | {"study": str(study)}
     # A resumed test keeps its code, which differs at most in comments and documents.
-    tries = loop["tries"][1:]
-    patch = tries[-1]["overrides"].get("patch", "none") if tries else ""
+    if tries := loop["tries"][1:]:
+        patch = tries[-1]["overrides"].get("patch", "none")
     tried = try_(study, event["idea"], request.settings, parent=0, patch=patch)
     if error := tried["candidate"].get("error"):
         raise UserError(f"HEAD did not run: {error} {study}")

@@ -151,6 +151,33 @@ def test_a_verdict_holds_until_something_that_runs_see_changes(project, monkeypa
 
 
 @pytest.mark.slow
+def test_a_branch_that_repairs_its_base_is_not_worse(project, capsys):
+    commit("broken", {"../lib/model.py": ("4", "four")})
+    commit("fixed", {"../lib/model.py": ("four", "4.5")}, parent="broken")
+    commit("still", {"../lib/model.py": ("four", "five")}, parent="broken")
+    result = verbs.compare("broken", "fixed", require="not-worse")
+    assert (result["ok"], result["verdict"]) == (True, "base failed")
+    with pytest.raises(UserError, match="BASE does not run.*four"):
+        verbs.compare("broken", "fixed")
+    with pytest.raises(UserError, match="BASE does not run"):
+        command.main("compare broken still --require not-worse --markdown".split())
+    assert "NameError" in capsys.readouterr().out
+
+
+@pytest.mark.slow
+def test_an_overridden_default_gets_a_warning_and_a_verdict(project):
+    default = "parser.add_argument('--x', default=0)\n"
+    defaults = {"other.py": ("", default)}
+    defaults["../lib/model.py"] = "", f"GUESS = 4\nif False:\n    {default}"
+    commit("old", defaults)
+    commit("new", dict.fromkeys(defaults, ("default=0", "default=1")), parent="old")
+    result = verbs.compare("old", "new", seeds=2)
+    (warning,) = (text for text in result["warnings"] if "default of x" in text)
+    assert "[fields] in fit.toml" in warning and result["interval"] == [0, 0]
+    assert "restore" not in " ".join(result["warnings"])
+
+
+@pytest.mark.slow
 def test_runs_get_the_files_that_git_does_not_store(make_project):
     names = "data/train", "datasets/new", "vendor/lib", "raw.bin"
     fit = f"guess = sum(float(open(name).read()) for name in {names}) + 1\n"

@@ -31,8 +31,13 @@ def find_config(config: str) -> Path:
     files = [normalize_path(config)]
     if not config:
         files = [f for f in Path().glob("*.toml") if _METRIC.search(f.read_bytes())]
+    elif files[0].suffix == ".toml" and not files[0].is_file():
+        raise ConfigError(f"there is no TOML file {config}; check its path")
     if len(files) != 1 or files[0].suffix != ".toml" or not files[0].is_file():
-        raise ConfigError("name your program's TOML file, as in compare A B fit.toml")
+        cause = f"{config} is no TOML file; " if config else ""
+        raise ConfigError(
+            f"{cause}name your program's TOML file, as in compare A B fit.toml"
+        )
     return files[0].resolve()
 
 
@@ -41,7 +46,10 @@ def resolve_commit(root: Path, ref: str) -> str:
     try:
         return run_git(root, "rev-parse", "--verify", f"{ref}^{{commit}}")
     except ToolError:
-        raise ConfigError(f"{root} has no commit {ref}; correct or fetch it") from None
+        remedy = "correct or fetch it"
+        if merge.is_shallow(root):
+            remedy += ". This clone is shallow, and HEAD^ needs `fetch-depth: 2`"
+        raise ConfigError(f"{root} has no commit {ref}; {remedy}") from None
 
 
 @dataclasses.dataclass(frozen=True)

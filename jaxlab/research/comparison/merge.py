@@ -42,6 +42,11 @@ def run_git(folder: Path, *argv: str) -> str:
     return process.stdout.strip()
 
 
+def is_shallow(checkout: Path) -> bool:
+    """Returns whether a repository lacks the beginning of its history."""
+    return run_git(checkout, "rev-parse", "--is-shallow-repository") == "true"
+
+
 def clone_and_merge(checkout: Path, base: str, head: str, clone: Path) -> Trees:
     """Clones the user's repository, and merges two of its commits in the clone.
 
@@ -74,7 +79,7 @@ def _find_fork(clone: Path, base: str, head: str) -> str:
 def _fetch_fork(checkout: Path, clone: Path, base: str, head: str) -> str:
     """Fetches a shallow clone's history from the user's remotes; returns the fork."""
     names = f"{base[:8]} and {head[:8]}"
-    if run_git(checkout, "rev-parse", "--is-shallow-repository") != "true":
+    if not is_shallow(checkout):
         raise ToolError(f"{names} have no merge base; rebase HEAD onto BASE")
     for remote in run_git(checkout, "remote").split():
         logger.info(f"fetching the history from {remote}, to find the merge base")

@@ -18,6 +18,8 @@ from jaxlab.research.storage.journal import Journal
 from jaxlab.research.storage.workspace import Workspace
 
 Json = dict[str, Any]
+Holdout = list[str | list[str]]
+"""The folder of a program's TOML file, and its `holdout` command."""
 
 
 class Stored(NamedTuple):
@@ -33,7 +35,7 @@ def locate_study(journal: Journal, name: str) -> Path:
     return journal.path.with_name("studies") / name
 
 
-def list_studies(journal: Journal, holdout: list[str] | None = None) -> list[Json]:
+def list_studies(journal: Journal, holdout: Holdout | None = None) -> list[Json]:
     """Returns the events of the studies on a holdout, or of all, oldest first."""
     studies = [event.data for event in journal.events if event.kind == "study"]
     return [study for study in studies if holdout in (None, study["holdout"])]

@@ -4,11 +4,15 @@ import json
 from collections.abc import Sequence
 from typing import Any
 
+from jaxlab.research.comparison import summary
 from jaxlab.research.comparison.merge import Trees
-from jaxlab.research.comparison.summary import NO_DIFFERENCE
-from jaxlab.research.experimentation import preregistration
+from jaxlab.research.experimentation import overridden_edits, preregistration
+from jaxlab.research.experimentation.program_schema import RESERVED_NAMES
+from jaxlab.research.patching import working_tree
+from jaxlab.research.patching.repository import Repository
 from jaxlab.research.statistics import analysis, staged
 from jaxlab.research.storage.workspace import Workspace
+from jaxlab.research.stored_plan import StoredPlan
 
 Json = dict[str, Any]
 
@@ -21,20 +25,20 @@ def describe_budget(looks: Sequence[int]) -> str:
     return f"after a check of each tree, the test takes {budget}"
 
 
-def describe_no_test(metric: str, alpha_left: float) -> Json:
-    """Returns the result for a change that cannot affect a run."""
+def describe_no_test(verdict: str, metric: str) -> Json:
+    """Returns the result of a comparison that needs no test, or allows none."""
+    difference = 0.0 if verdict == summary.NO_DIFFERENCE else None
     return {
-        "verdict": NO_DIFFERENCE,
+        "verdict": verdict,
         "metric": metric,
         "base": {"score": None},
         "head": {"score": None},
-        "difference": 0.0,
-        "interval": [0.0, 0.0],
+        "difference": difference,
+        "interval": [difference, difference],
         "level": 1.0,
         "p": 1.0,
         "alpha": 0.0,
-        "alpha_left": alpha_left,
-        "data": "without runs",
+        "data": "without a test",
         "seeds": [],
         "short_of": None,
         "settings": {},
@@ -59,13 +63,14 @@ def describe_test(study: Workspace, tried: Json, test: Json) -> Json:
     if outcome == "undecided" and interval != [0, 0]:
         (differences,) = analysis.read_differences(study, plan).values()
         short_of = staged.find_shortage(differences, len(test["seeds"]), plan["alpha"])
-    # `left_out` names the protected files, and the test repeats a jump's warning.
-    warnings = [w for w in tried.get("warnings", ()) if "`open`" not in w]
-    warnings = [w for w in warnings if w not in " ".join(test["warnings"])]
+    # The test repeats a jump's warning.
+    repeated = " ".join(test["warnings"])
+    warnings = [w for w in tried.get("warnings", ()) if w not in repeated]
+    warnings += _describe_overridden(study, plan)
     warnings += test["warnings"]
     if budget := test.get("budget_change"):
         warnings.append(f"the commits have unequal budgets: {json.dumps(budget)}")
-    names = "p", "alpha", "alpha_left", "data", "seeds"
+    names = "p", "alpha", "data", "seeds"
     return {
         "verdict": outcome,
         "metric": plan["metric"],
@@ -79,6 +84,24 @@ def describe_test(study: Workspace, tried: Json, test: Json) -> Json:
         "warnings": warnings,
         "study": str(study.root),
     }
+
+
+def _describe_overridden(study: Workspace, plan: StoredPlan) -> list[str]:
+    """Warns of edits to a default value that a field of the program overrides."""
+    arm = plan["arms"][0]["name"]
+    config = plan["resolved"][arm]["config"]
+    patch = config.get("patch", "none")
+    lines = working_tree.list_changed_lines(Repository(study), "none", patch)
+    record = f"runs/{plan['runs'][arm][0]}/accessed.json"
+    if study.exists(record):  # another script's default is of no concern
+        accessed = study.read_json(record)
+        lines = {(file, line) for file, line in lines if file in accessed}
+    fields = sorted(config.keys() - {"type", *RESERVED_NAMES})
+    return [
+        f"{file} seems to change the default of {name}, but runs receive "
+        f"{name}={config[name]}; change it under [fields] in {config['type']}"
+        for name, file in overridden_edits.find_overridden(fields, lines).items()
+    ]
 
 
 def complete(result: Json, trees: Trees, left_out: list[str], require: str) -> Json:
