@@ -28,7 +28,12 @@ ENDLESS = {
 }
 RESUMABLE = {"flax", "maxtext", "torch"}
 """Programs that resume from their own checkpoints."""
-SURVIVAL_OPTIONS = {"flax": ("--recovery.standstill", "5")}
+SURVIVAL_OPTIONS = {
+    "flax": ("--recovery.standstill", "5"),
+    # Shrunk to one process, the program ignores SIGTERM and keeps saving. On a fast
+    # machine its saves have no gaps, so the supervisor waits ten minutes for them.
+    "maxtext": ("--sizes", "2"),
+}
 STILL_SAVING = "600 s more; a second signal kills it"
 EXPECTED = {
     signal.SIGKILL: "CRASH rank {rank}, SIGKILL",
