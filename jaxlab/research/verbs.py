@@ -419,7 +419,8 @@ def _judge_merge(
             else:
                 stored = dataclasses.asdict(requests.update_shared(probe, request))
                 journal.append("external", "verdict", request=stored, result=result)
-    result = {"alpha_left": _find_alpha(journal, holdout)} | result
+    current: dict[str, Any] = {"alpha_left": _find_alpha(journal, holdout)}
+    result = current | result
     result["warnings"] = [*warnings, *result["warnings"]]
     return results.complete(result, clone.trees, inspection.left_out, require)
 
