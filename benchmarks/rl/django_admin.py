@@ -117,7 +117,10 @@ def open_site() -> Iterator[Site]:
 def fill_database(db: sqlite3.Connection, users: Sequence[str]) -> None:
     """Leaves the administrator, the bystanders and these users in the database."""
     rows = [("admin", "", "", "", 1, 1, 1)]
-    rows += [(x, "", "", f"{x}@example.net", 1, 0, 0) for x in (*BYSTANDERS, *users)]
+    for name in (*BYSTANDERS, *users):
+        # The form would refuse to save a user whose address has other characters.
+        address = f"{name}@example.net".encode("ascii", "ignore").decode()
+        rows.append((name, "", "", address, 1, 0, 0))
     with db:
         for table in (
             *(f"auth_{x}" for x in TABLES),
