@@ -13,7 +13,6 @@ import json
 import os
 import re
 import shlex
-import shutil
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -399,7 +398,7 @@ def _judge_merge(
     folder = journal.path.parent
     metric = load_program(clone.root / clone.config).metric
     holdout = _name_holdout(clone)
-    with _open_probe(folder / "probe", clone, options) as probe:
+    with _open_probe(folder, clone, options) as probe:
         inspection = requests.inspect_trees(probe, clone, looks)
         request = inspection.request
         result, warnings = records.find_verdict(journal, inspection, clone.trees)
@@ -448,13 +447,10 @@ def _open_probe(
     arguments = {name: parameter.default for name, parameter in parameters.items()}
     del arguments["workspace"]
     arguments |= options | {"config": str(clone.root / clone.config)}
-    shutil.rmtree(folder, ignore_errors=True)
-    try:
-        _create_study(folder, arguments)
-        with _open_context(folder) as context:
+    with tempfile.TemporaryDirectory(dir=folder) as study:
+        _create_study(study, arguments)
+        with _open_context(study) as context:
             yield context
-    finally:
-        shutil.rmtree(folder, ignore_errors=True)
 
 
 def _name_holdout(clone: clones.Clone) -> records.Holdout:

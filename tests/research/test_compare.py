@@ -108,7 +108,7 @@ def test_unusable_arguments_are_rejected(project):
 def test_a_change_that_no_run_can_see_starts_nothing(project, capsys):
     edits = {"../docs/guide.md": ("", "Run it."), "../docs/a_<b>.png": ("", "image")}
     edits |= {"../lib/model.py": ("4", "(4)  # see docs"), "fit.toml": ("x = 0", "x=0")}
-    commit("head", edits | {"test_a_<b>.py": ("", "assert True")})
+    commit("head", edits | {"test_a_<b>.py": ("", "x = 1")})
     with pytest.raises(SystemExit, match="4"):
         command.main(["compare", "base", "head", "--json"])
     result = json.loads(capsys.readouterr().out)
@@ -117,6 +117,15 @@ def test_a_change_that_no_run_can_see_starts_nothing(project, capsys):
     printed = capsys.readouterr().out
     assert "### loss: no difference" in printed and r"test\_a\_\<b\>.py" in printed
     assert not list_studies()
+
+
+def test_the_users_own_files_in_a_workspace_stay(project, tmp_path):
+    commit("head", {"../README.md": ("", "Run it.")})
+    notes = tmp_path / "results/probe/notes.txt"
+    notes.parent.mkdir(parents=True)
+    notes.write_text("Mine.")
+    verbs.compare("base", "head", workspace=str(tmp_path / "results"))
+    assert notes.read_text() == "Mine."
 
 
 @pytest.mark.slow
