@@ -47,7 +47,7 @@ class Request:
 
     @property
     def has_change(self) -> bool:
-        """Whether a run could tell the two trees apart."""
+        """Whether the two trees differ in anything that can affect a run."""
         return self.base_code != self.head_code or bool(self.settings)
 
     @property
