@@ -74,6 +74,10 @@ class VLMPolicy(VLMSizes):
         return policy.build(self, space)
 
 
+DECLINING_VERSIONS = (3, 4)
+"""The versions of `ElementPolicy` that can decline an instruction."""
+
+
 @dataclass(frozen=True)
 class ElementPolicy:
     """Scores the valid actions on a page's elements; it reads text, not pixels."""
@@ -83,10 +87,11 @@ class ElementPolicy:
     character trigrams, which need no download"""
     hidden_size: int = 64
     """width of the scoring network"""
-    version: Literal[1, 2, 3] | None = field(default=None, kw_only=True)
-    """version of the features and the network; only 3 can decline; 1 cannot hover,
-    double-click, see elements off the screen or type any span; None: the stored run's,
-    or else 3 with envs.decline and 2 without"""
+    version: Literal[1, 2, 3, 4] | None = field(default=None, kw_only=True)
+    """version of the features and the network; 3 and 4 can decline; only 4 sees the
+    order of two records in an instruction; 1 cannot hover, double-click, see elements
+    off the screen or type any span; None: the stored run's, or else 4 with
+    envs.decline and 2 without"""
 
     def build(self, space: "Space") -> "Policy":
         """Builds the policy, whose weights do not depend on the observation space."""
@@ -150,7 +155,7 @@ class Envs:
     span_words: int = field(default=0, kw_only=True)
     """with policy.action_format element-name: the policy can also type any span of the
     instruction of up to this many words; 0: only its quotations, or else one word"""
-    features_version: Literal[1, 2, 3] | None = field(default=None, kw_only=True)
+    features_version: Literal[1, 2, 3, 4] | None = field(default=None, kw_only=True)
     """with page_format features: the version of ElementPolicy, which sets this"""
     offscreen: bool = field(default=False, kw_only=True)
     """with elements: also list those that scrolling would bring into view;
@@ -394,7 +399,7 @@ def resolve_defaults(run: RLRun) -> RLRun:
     if run.envs.decline is None and _can_decline(policy):
         # All problems of the built-in benchmarks are feasible.
         is_own = not run.envs.id.startswith("jaxlab/")
-        decline = is_own or getattr(policy, "version", None) == 3
+        decline = is_own or getattr(policy, "version", None) in DECLINING_VERSIONS
         run = replace(run, envs=replace(run.envs, decline=decline))
     if isinstance(policy, ElementPolicy):
         run = _resolve_version(run, policy)
@@ -406,12 +411,12 @@ def resolve_defaults(run: RLRun) -> RLRun:
 
 def _can_decline(policy: object) -> bool:
     if isinstance(policy, ElementPolicy):
-        return policy.version in (None, 3)
+        return policy.version in (None, *DECLINING_VERSIONS)
     return isinstance(policy, VLMPolicy) and policy.action_format != "label"
 
 
 def _resolve_version(run: RLRun, policy: ElementPolicy) -> RLRun:
-    version = policy.version or (3 if run.envs.decline else 2)
+    version = policy.version or (4 if run.envs.decline else 2)
     offscreen = run.envs.offscreen or version > 1
     envs = replace(run.envs, features_version=version, offscreen=offscreen)
     return replace(run, policy=replace(policy, version=version), envs=envs)
@@ -580,13 +585,14 @@ def _check_decline(run: RLRun) -> None:
     if run.envs.decline and not _can_decline(run.policy):
         raise ConfigError(
             "envs.decline is set, but this policy has no such action; use an "
-            "ElementPolicy of version 3, or a VLM with another action format than label"
+            "ElementPolicy of version 3 or 4, or a VLM with another action format than "
+            "label"
         )
-    is_latest = isinstance(run.policy, ElementPolicy) and run.policy.version == 3
-    if is_latest and run.envs.decline is False:
+    version = run.policy.version if isinstance(run.policy, ElementPolicy) else None
+    if version in DECLINING_VERSIONS and run.envs.decline is False:
         raise ConfigError(
-            "envs.decline is False, but policy.version 3 can decline; use version 2, "
-            "in a new --out if the run has begun"
+            f"envs.decline is False, but policy.version {version} can decline; use "
+            "version 2, in a new --out if the run has begun"
         )
 
 
@@ -648,7 +654,7 @@ def _check_replay(run: RLRun) -> None:
     if objective.replay_rewordings and not (objective.replay and reads_words):
         raise ConfigError(
             f"objective.replay_rewordings {objective.replay_rewordings} needs "
-            "objective.replay and an ElementPolicy of version 2 or 3; set it to 0"
+            "objective.replay and an ElementPolicy of version 2 or later; set it to 0"
         )
     if not objective.replay_mib > 0:
         raise ConfigError(

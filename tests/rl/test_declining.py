@@ -69,7 +69,7 @@ def list_offered(name, env, inputs):
     """Returns the actions among which a policy chooses, read from its input."""
     space = env.observation_space["instruction"]
     if name == "features":
-        tokens = table.split_rows(inputs, 3).actions[:, 0]
+        tokens = table.split_rows(inputs, 4).actions[:, 0]
         return [table.decode_action(np.array([x, -1])) for x in tokens if x]
     if name == "element-name":
         tokens = space.unpack(inputs[None]).actions_bn2[0]
@@ -214,10 +214,10 @@ def test_a_stored_run_keeps_its_actions(name, tmp_path):
     for run in config.load(tmp_path / "config.json"), adopt_stored_settings(rerun):
         run = resolve_defaults(run)
         assert run.envs.decline is False
-        assert run.envs.features_version != 3
+        assert run.envs.features_version in (None, 2)
 
 
-@pytest.mark.parametrize("version, decline", [(2, True), (3, False)])
+@pytest.mark.parametrize("version, decline", [(2, True), (3, False), (4, False)])
 def test_a_version_must_agree_with_the_setting(version, decline):
     with pytest.raises(ConfigError, match="envs.decline is"):
         validate(make_run(ElementPolicy(version=version), decline=decline))

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from jaxlab.rl.config import Envs, RLRun
+from jaxlab.rl.config import DECLINING_VERSIONS, Envs, RLRun
 from jaxlab.rl.data_manager import queries
 from jaxlab.rl.data_manager.database import Database
 from jaxlab.rl.data_manager.queries import DROP_REASONS
@@ -58,7 +58,7 @@ class RunStats:
         self.stored = self.consumed = self.injected = 0
         self.env_steps = 0
         cloning = run.cloning
-        derives = cloning.updates and run.envs.features_version == 3
+        derives = cloning.updates and run.envs.features_version in DECLINING_VERSIONS
         self.progress = ProgressTracker(
             {
                 START: run.envs.hosts * run.envs.slots + run.rollout.workers,

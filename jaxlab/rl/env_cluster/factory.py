@@ -9,7 +9,7 @@ import gymnasium
 import jaxlab.rl.envs  # noqa: F401 (registers the built-in environments)
 from jaxlab.config_json import check_secrets
 from jaxlab.errors import ConfigError
-from jaxlab.rl.config import Envs
+from jaxlab.rl.config import DECLINING_VERSIONS, Envs
 from jaxlab.rl.envs.base import BrowserEnv
 from jaxlab.rl.envs.bridge.env import BridgedEnv
 from jaxlab.rl.envs.desktop.osworld_tasks import expand_tasks, is_osworld
@@ -79,7 +79,7 @@ def prepare_env(env: gymnasium.Env, envs: Envs) -> Any:
         inner.list_offscreen = envs.offscreen
         # A new run records its version; one of 0.6 or 0.7 recorded None.
         inner.page_version = envs.page_version or 3
-        inner.separates_cells = envs.features_version == 3
+        inner.separates_cells = envs.features_version in DECLINING_VERSIONS
     if envs.require_finish and not isinstance(inner, WebAppEnv):
         env.close()
         raise ConfigError(

@@ -267,7 +267,7 @@ def _check_returns(
 
 def _check_action_count(envs: Envs, scenes: list[Scene]) -> tuple[bool, str]:
     pages = [decode_page(scene.text) for scene in scenes]
-    has_spans = envs.features_version in (2, 3)
+    has_spans = envs.features_version not in (None, 1)
     list_choices = list_all_targets if has_spans else list_actions
     most = max(len(list_choices(page)) for page in pages if page) + bool(envs.decline)
     fits = most <= envs.max_actions

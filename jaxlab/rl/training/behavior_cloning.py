@@ -27,7 +27,7 @@ from jaxlab.config_json import to_hashed_repr
 from jaxlab.core.state import State, with_frozen
 from jaxlab.errors import UserError
 from jaxlab.parallel.multihost import broadcast_from_process_0
-from jaxlab.rl.config import Cloning, Envs, RLRun
+from jaxlab.rl.config import DECLINING_VERSIONS, Cloning, Envs, RLRun
 from jaxlab.rl.data_manager import demonstrations
 from jaxlab.rl.data_manager.scheduler import NUM_TRAINING_SEEDS
 from jaxlab.rl.data_manager.schema import ReplayEntry
@@ -114,7 +114,7 @@ def run_behavior_cloning(
     successes += [copy for x in successes for copy in reword_episode(x, run)]
     human += [copy for x in human for copy in reword_episode(x, run)]
     successes += _repeat_to_match(human, successes)
-    if run.envs.features_version == 3:
+    if run.envs.features_version in DECLINING_VERSIONS:
         successes += _derive_contrasts(run, originals, send)
     if not successes:
         raise UserError(

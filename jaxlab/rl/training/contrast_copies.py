@@ -15,7 +15,7 @@ from typing import NamedTuple
 import numpy as np
 
 from jaxlab.rl.algorithm.detours import find_detours
-from jaxlab.rl.config import RLRun
+from jaxlab.rl.config import DECLINING_VERSIONS, RLRun
 from jaxlab.rl.data_manager.trajectory import Step, Trajectory, stack_steps
 from jaxlab.rl.envs.elements import (
     CELL_SEPARATOR,
@@ -72,7 +72,7 @@ class Contrasts:
         self._run = run
         self._solutions = defaultdict[str, list[list[Example]]](list)
         ordered = sorted(demonstrations, key=lambda x: (x.task, x.seed, x.source))
-        for demo in ordered if run.envs.features_version == 3 else ():
+        for demo in ordered if run.envs.features_version in DECLINING_VERSIONS else ():
             if solution := _read_solution(demo):
                 self._solutions[demo.task].append(solution)
         count = sum(map(len, self._solutions.values()))
@@ -94,7 +94,8 @@ class Contrasts:
             for example in _derive_pair(solution, names, self._repertoire, rng)
         ]
         envs = self._run.envs
-        encoder = load_page_encoder(envs.tokenizer, 3)
+        assert envs.features_version is not None
+        encoder = load_page_encoder(envs.tokenizer, envs.features_version)
         inputs = encoder.encode_each([page for page, _ in examples], envs.max_actions)
         steps = []
         for (page, action), encoded in zip(examples, inputs, strict=True):
@@ -174,7 +175,8 @@ def _describe_control(element: Element, kind: str = "") -> Control | None:
 
 def _describe_request(solution: Sequence[Example], names: Sequence[Name]) -> Request:
     instruction = solution[0][0].instruction
-    named = [name.text for name in names]
+    # Remarks about the subject may come first, which then keeps the order of records.
+    named = sorted((name.text for name in names), key=instruction.index)
     changes = []
     values = []
     for step, (page, action) in enumerate(solution):
@@ -188,7 +190,7 @@ def _describe_request(solution: Sequence[Example], names: Sequence[Name]) -> Req
             changes.append(_describe_control(target, action.kind))
         if text and find_span(page, text):
             values.append(text)
-    subject, value, *_ = [*named[-1:], *values, "", ""]
+    subject, value, *_ = [*named, *values, "", ""]
     control = changes[0] if len(changes) == len(names) == 1 else None
     if control and control.effect == "set" and not value:
         control = None  # the instruction describes the option in other words
@@ -246,6 +248,10 @@ def _derive_pair(
     if name:
         new_name, twin = _invent_twins(name, rng)
         new_texts |= {name.text: new_name, name.shown: new_name}
+    # Else two records could be told apart by their names, instead of their order.
+    for other in (x for x in names if x != name):
+        invented = contrasts.invent_name(other.text, rng)
+        new_texts |= {other.text: invented, other.shown: invented}
     request = request._replace(
         instruction=substitute(request.instruction, new_texts),
         subject=substitute(request.subject, new_texts),

@@ -33,9 +33,9 @@ class Request(NamedTuple):
 
     instruction: str
     subject: str
-    """The name of the instruction's record, or else a text that the solution types."""
+    """The name of the instruction's first record, or else a text that is typed."""
     value: str
-    """Another text that the solution types or selects; empty if there is none."""
+    """A second record's name, or another text that is typed or selected; or empty."""
     control: Control | None
     """The control that the solution changes in a named record; None unless it changes
     exactly one."""

@@ -6,7 +6,7 @@ Trained weights depend on the order and meaning of the features: a change needs 
 `ElementPolicy.version`.
 
 No feature depends on the order of the instruction's values, so that a policy transfers
-to other wordings.
+to other wordings. Only the order of two records of one kind counts, from version 4 on.
 
 All tasks have these features:
 
@@ -16,7 +16,7 @@ All tasks have these features:
 - the words and numbers that the instruction shares with the element and the page;
 - comparisons with the same control in other rows: how much of its record the
   instruction mentions, and whether its quantities are the least or the greatest;
-- in version 3, whether the instruction has the element's whole name, or a longer one;
+- from version 3 on, whether the instruction has the element's whole name, or more;
 - the action's kind, and the element's role, state and hashed classes;
 - the kinds and number of earlier actions, and the words already typed.
 
@@ -49,6 +49,7 @@ from jaxlab.rl.envs.gestures import ElementAction
 from jaxlab.rl.envs.web.app import WebAppEnv
 from jaxlab.rl.policies.element import lexicon, matching, naming, table, text_encoder
 from jaxlab.rl.policies.element.actions import list_targets
+from jaxlab.rl.policies.element.mention_order import describe_order
 from jaxlab.rl.policies.element.records import Comparison, compare_elements
 from jaxlab.rl.policies.element.words import (
     MAX_WORDS,
@@ -180,12 +181,22 @@ class PageEncoder:
         if has_fields and split_instruction(page.instruction):
             self._write_words(rows.words, page, mentioned, typed)
         self._write_actions(rows.actions, page, request, actions, comparisons)
-        if self._version > 2:
-            self._write_feasibility(rows, page, actions)
+        if self._version == 2:
+            return inputs
+        namings = naming.find_namings(page.instruction, page.elements)
+        self._write_feasibility(rows, page, actions, namings)
+        if self._version > 3:
+            order = table.quantize(describe_order(page, actions, namings))
+            first = table.ACTION_INTEGERS + table.ACTION_FEATURES[3] // 4
+            table.write_features(rows.actions, first, order)
         return inputs
 
     def _write_feasibility(
-        self, rows: table.Rows, page: Page, actions: Sequence[ElementAction]
+        self,
+        rows: table.Rows,
+        page: Page,
+        actions: Sequence[ElementAction],
+        namings: Sequence[naming.Naming],
     ) -> None:
         """Writes into `rows` the features that version 3 adds for declining.
 
@@ -193,7 +204,6 @@ class PageEncoder:
         its element; see `naming`. `rows.request` gets the features of the instruction's
         words.
         """
-        namings = naming.find_namings(page.instruction, page.elements)
         namings = naming.discount_extended(page.instruction, page.elements, namings)
         unnamed = naming.Naming(naming.Mention(), naming.Mention())
         described = naming.describe_namings(page.instruction, [*namings, unnamed])

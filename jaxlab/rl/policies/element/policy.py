@@ -61,6 +61,11 @@ def build(hidden_size: int, version: int = 2) -> Policy:
 
 def init_params(width: int, key: jax.Array, version: int = 2) -> Params:
     """Implements `Policy.init`."""
+    if version == 4:
+        # With weights of 0, a task of one record is learned just as in version 3.
+        params = init_params(width, key, version=3)
+        added = table.ACTION_FEATURES[4] - table.ACTION_FEATURES[3]
+        return {**params, "action": jnp.pad(params["action"], ((0, added), (0, 0)))}
     hidden = width**-0.5
     shapes_and_scales = {
         "action": ((table.ACTION_FEATURES[version], width), INPUT_SCALE),

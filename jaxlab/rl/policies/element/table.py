@@ -3,7 +3,8 @@
 The input is a vector of int32, since it takes the place of an instruction's ids. It has
 a row for the page, one for each word of the instruction, and one for each action. A row
 begins with a few integers, and its features follow as int8. Version 3 has more
-features of each action, and at the end a second row for each word.
+features of each action, and at the end a second row for each word. Version 4 has still
+more features of each action.
 
 An action has two tokens. The first names its kind, element and option. The second is
 the text to type, and -1 for other kinds.
@@ -20,7 +21,7 @@ from jaxlab.rl.policies.element.words import MAX_WORDS
 FEATURE_SCALE = 127
 PAGE_FEATURES = 592
 WORD_FEATURES = 96
-ACTION_FEATURES = {2: 224, 3: 256}
+ACTION_FEATURES = {2: 224, 3: 256, 4: 264}
 """By version."""
 REQUEST_FEATURES = 432
 WORD_INTEGERS = 3
