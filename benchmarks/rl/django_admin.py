@@ -14,7 +14,6 @@ The same command resumes from `--out`.
 """
 
 import contextlib
-import dataclasses
 import importlib
 import json
 import os
@@ -31,25 +30,15 @@ from random import Random
 from typing import Any, NamedTuple
 
 from benchmarks.common.report import print_report
-from benchmarks.rl.support.commands import measure_training
 from benchmarks.rl.support.evaluation import cache_json, log, open_results
+from benchmarks.rl.support.web_guide import Row, record_and_train, summarize_calls
 from jaxlab import rl
 from jaxlab.cli import run_main
-from jaxlab.config import load
-from jaxlab.errors import UserError
-from jaxlab.rl.config import RLRun, resolve_defaults
-from jaxlab.rl.dashboard.manual import serialize_manual_action
-from jaxlab.rl.data_manager import queries
-from jaxlab.rl.env_cluster.factory import make_env
-from jaxlab.rl.recording.archive import Archive
-from jaxlab.rl.recording.encoding import Encoder
-from jaxlab.rl.recording.session import Session
 from jaxlab.system.flags import parse_options
 
 EXAMPLE = Path(__file__).parents[2] / "examples/django_admin"
 CONFIG = str(EXAMPLE / "train_admin.py")
 TASKS = str(EXAMPLE / "admin_tasks.py")
-RECORDINGS = 5
 CALLS = 20
 CALLED_NAMES = "mina omar priya quinn rosa sven tomás uma viktor wen yara zoë".split()
 """Names that training does not use."""
@@ -57,7 +46,6 @@ INSTRUCTIONS = Path(__file__).with_name("django_instructions.json")
 BYSTANDERS = ("bea12", "cyril", "nora.falk", "theo305")
 """Users who exist beside those that an instruction needs."""
 TABLES = ("user", "group", "user_groups", "user_user_permissions", "group_permissions")
-Row = dict[str, Any]
 Tables = dict[str, list[Row]]
 
 
@@ -68,26 +56,7 @@ class Options:
     out: str = "runs/django_admin"
     """folder for recordings, runs and results; the same command resumes from it"""
     seed: int = 0
-    """seed of the recorded problems and of training"""
-
-
-def record(run: RLRun, folder: Path) -> None:
-    """Records the example's solutions as `jaxlab record` records a user's actions."""
-    envs = dataclasses.replace(
-        run.envs, arguments={"scripted": True}, screenshots="plain"
-    )
-    with contextlib.closing(make_env(envs)) as env:
-        encoder = Encoder(run, env)
-        session = Session(run, encoder, Archive(folder), envs.tasks, RECORDINGS, log)
-        session.start_next()
-        while (attempt := session.attempt) is not None:
-            while not attempt.outcome:
-                action = env.unwrapped.oracle_action()
-                text = attempt.observations[-1]["text"]
-                session.act(serialize_manual_action(action, text, encoder.vocabulary))
-            if attempt.outcome != "solved":
-                raise UserError(f"{attempt.task}/{attempt.seed}: {attempt.message}")
-            session.start_next()
+    """seed of the recorded problems, of training and of the calls"""
 
 
 class Site(NamedTuple):
@@ -202,7 +171,7 @@ def try_call(folder: Path, site: Site, task: str, index: int) -> Row:
     return row | {"actions": result.actions}
 
 
-def try_calls(folder: Path, out: Path, tasks: Sequence[str]) -> dict[str, Any]:
+def try_calls(folder: Path, out: Path, seed: int) -> dict[str, Any]:
     """Calls each task `CALLS` times, keeps the results in `out`, and counts them."""
     out.mkdir(exist_ok=True)
     with open_site() as site:
@@ -210,14 +179,10 @@ def try_calls(folder: Path, out: Path, tasks: Sequence[str]) -> dict[str, Any]:
             cache_json(
                 out / f"{task}{i}.json", partial(try_call, folder, site, task, i)
             )
-            for task in tasks
-            for i in range(CALLS)
+            for task in ("email", "staff", "delete")
+            for i in range(seed * CALLS, (seed + 1) * CALLS)
         ]
-    return {
-        "truth": Counter(row["truth"] for row in rows),
-        "misreported": sum(row["outcome"] != row["truth"] for row in rows),
-        "unsolved": [row for row in rows if row["truth"] != "solved"],
-    }
+    return summarize_calls(rows)
 
 
 def summarize_rows(rows: Sequence[Row]) -> dict[str, Any]:
@@ -237,15 +202,6 @@ def summarize_rows(rows: Sequence[Row]) -> dict[str, Any]:
     }
 
 
-def train(out: Path, seed: int) -> dict[str, Any]:
-    """Trains the example's config on the recordings, and returns the cost."""
-    flags = ["--seed", seed, "--cloning.recordings", out / "recordings"]
-    minutes = measure_training(CONFIG, out / "run", *flags)
-    with rl.Store(out / "run") as store:
-        steps = queries.count_env_steps(store.database)
-    return {"cpu_minutes": minutes, "env_steps": steps}
-
-
 def main(arguments: list[str]) -> None:
     """Runs what is missing, and prints the report."""
     options = parse_options(Options, arguments, "python -m benchmarks.rl.django_admin")
@@ -254,11 +210,9 @@ def main(arguments: list[str]) -> None:
     sys.path.append(str(EXAMPLE))
     paths = filter(None, [str(EXAMPLE), os.environ.get("PYTHONPATH")])
     os.environ["PYTHONPATH"] = os.pathsep.join(paths)
-    run = dataclasses.replace(resolve_defaults(load(CONFIG)), seed=options.seed)
-    record(run, out / "recordings")
-    cost = cache_json(out / "cost.json", partial(train, out, options.seed))
+    cost = record_and_train(CONFIG, out, options.seed)
     results = summarize_rows(try_instructions(out / "run", out / "instructions"))
-    results["calls"] = try_calls(out / "run", out / "calls", run.envs.tasks)
+    results["calls"] = try_calls(out / "run", out / "calls", options.seed)
     print_report(
         {"benchmark": "rl_django_admin", "seed": options.seed} | cost | results
     )

@@ -1,0 +1,1 @@
+"""A task on the dashboard of the shop Oscar, set up as in the web guide."""
