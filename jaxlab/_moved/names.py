@@ -14,7 +14,7 @@ NAMES: dict[str, dict[str, str]] = {
         "CheckpointError": "jaxlab.errors:CheckpointError",
         "Keep": "jaxlab.checkpoint.manager:RetentionPolicy",
         "Log": "jaxlab.system.logs:Sink",
-        "compare": "jaxlab.checkpoint.manager:check_compatible",
+        "compare": "jaxlab.checkpoint.matching:check_compatible",
         "first_line": "jaxlab.checkpoint.manager:summarize_error",
         "from_process_0": "jaxlab.parallel.multihost:broadcast_from_process_0",
         "leaf_types": "jaxlab.checkpoint.manager:leaf_types",

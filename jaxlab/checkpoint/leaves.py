@@ -98,6 +98,11 @@ def join_keys(keys: Any, separator: str = "/") -> str:
     return jax.tree_util.keystr(keys, simple=True, separator=separator)
 
 
+def is_stored(x: Any) -> bool:
+    """Returns whether a value is a leaf that a checkpoint stores."""
+    return jax.tree_util.all_leaves([x]) and not _is_code(x) and _is_storable(x)
+
+
 def _is_code(x: Any) -> bool:
     if isinstance(x, functools.partial | np.dtype | enum.Enum):
         return True
@@ -200,6 +205,36 @@ def to_stored(leaf: Leaf) -> jax.Array | np.ndarray | str:
         return x
     values = np.array(x)
     return values if values.dtype.isnative else values.astype(values.dtype.name)
+
+
+def to_abstract(x: Any) -> Any:
+    """Returns a leaf that is the same target, but holds no array's memory."""
+    if isinstance(x, np.ndarray):
+        return np.broadcast_to(np.zeros((), x.dtype), x.shape)
+    if not isinstance(x, jax.Array):
+        return x
+    is_placed = x.committed or isinstance(x.sharding, jax.NamedSharding)
+    sharding = x.sharding if is_placed else None
+    weak_type = getattr(x, "weak_type", False)  # a PRNG key has none
+    return jax.ShapeDtypeStruct(
+        x.shape, x.dtype, sharding=sharding, weak_type=weak_type
+    )
+
+
+def can_hold(target: Any, value: Any) -> bool:
+    """Returns whether a value is unchanged if it is restored into the leaf `target`."""
+    stored_type = describe_type(value)
+    if stored_type == describe_type(target):
+        return True
+    if not _converts(stored_type, target):
+        return False
+    if _is_python_number(target):
+        return True
+    if isinstance(value, jax.Array | jax.ShapeDtypeStruct):
+        return np.can_cast(value.dtype, target.dtype)
+    values = np.asarray(value)
+    with np.errstate(over="ignore"):
+        return np.array_equal(values.astype(target.dtype), values, equal_nan=True)
 
 
 def expect_types(target: FlatState, stored: Mapping[str, str]) -> dict[str, str]:

@@ -39,10 +39,12 @@ from jaxlab.checkpoint import (
     arrays,
     chunks,
     continuation,
+    drift,
     foreign,
     layout,
     leaves,
     manifest,
+    matching,
     nnx_objects,
     orbax_io,
     records,
@@ -66,8 +68,6 @@ from jaxlab.system.logs import Sink, get_logger
 logger = get_logger(__name__)
 _PROBE_STEP = 10**9
 """A step whose folder has a name as long as that of any real one."""
-_STATE_REMEDY = "pass a state like the saved one, or choose another folder"
-_RUN_REMEDY = "resume with that run's config.json, or choose another run folder (--out)"
 
 
 class AllCorruptError(CheckpointError):
@@ -96,6 +96,8 @@ class Checkpoints:
         template: the layout of new checkpoints, if another program began the folder.
         other_items: on process 0, the latest files of that layout's items that are no
             pytrees.
+        initial: the state that `resume` got, and that a restart will pass again.
+        warned: the topics of the warnings that are given only once.
     """
 
     folder: AnyPath
@@ -113,6 +115,8 @@ class Checkpoints:
     ignored: list[str] = dataclasses.field(default_factory=list)
     template: continuation.Template | None = None
     other_items: dict[str, bytes] = dataclasses.field(default_factory=dict, repr=False)
+    initial: matching.Target | None = dataclasses.field(default=None, repr=False)
+    warned: set[str] = dataclasses.field(default_factory=set)
 
     def wait(self) -> None:
         """Blocks until the pending save is stored; raises UserError if it failed."""
@@ -285,6 +289,12 @@ def _warn(message: str) -> None:
         logger.warning(message)
 
 
+def _warn_once(manager: Checkpoints, topic: str, message: str | None) -> None:
+    if message is not None and topic not in manager.warned:
+        manager.warned.add(topic)
+        _warn(message)
+
+
 def _describe_unknown(path: AnyPath) -> str:
     return (
         f"{path} is not recognized as a checkpoint of jaxlab or orbax, and is left as "
@@ -388,18 +398,7 @@ def save(
     if manager.template is not None:
         state, values = foreign.split_json_items(state, manager.template.json_items)
         manager.other_items |= continuation.encode_json_items(values)
-    flat = leaves.flatten(state)
-    aliases = shared_variables.list_aliases(state, flat)
-    flat = replicas.stack(flat, description)
-    record: dict[str, Any] = {
-        "description": description or {},
-        "metrics": encoded,
-        "leaves": leaves.describe_types(flat),
-    }
-    if weak := leaves.list_weak(flat):
-        record["weak"] = weak
-    if aliases:
-        record["aliases"] = {alias: [x.name, x.path] for alias, x in aliases.items()}
+    flat, record = _make_record(manager, state, description, encoded)
     name, items, make_metadata = _plan_files(manager, step, flat, record)
     shards = {item: arrays.copy_to_host(x.leaves) for item, x in items.items()}
     committed = [x.name for x in _locate_all(manager, existing).values()]
@@ -417,6 +416,32 @@ def save(
     kept = manager.keep.select(own, step) | manager.foreign.keys()
     manager.pending = writer.start_save(request), kept
     return True
+
+
+def _make_record(
+    manager: Checkpoints,
+    state: Any,
+    description: dict[str, Any] | None,
+    metrics: records.Metrics,
+) -> tuple[leaves.FlatState, dict[str, Any]]:
+    """Returns the leaves to write, and the contents of the description file."""
+    flat = leaves.flatten(state)
+    stacked = replicas.stack(flat, description)
+    record: dict[str, Any] = {
+        "description": description or {},
+        "metrics": metrics,
+        "leaves": leaves.describe_types(stacked),
+    }
+    if weak := leaves.list_weak(stacked):
+        record["weak"] = weak
+    if aliases := shared_variables.list_aliases(state, flat):
+        record["aliases"] = {alias: [x.name, x.path] for alias, x in aliases.items()}
+    initial = manager.initial
+    if initial is not None and (changed := drift.list_changed(initial.flat, flat)):
+        if changes := drift.describe(initial.flat, flat, changed):
+            record["drift"] = changes._asdict()
+        _warn_once(manager, "drift", matching.predict_rejection(initial, record))
+    return stacked, record
 
 
 def _plan_files(
@@ -453,6 +478,13 @@ def _plan_files(
         continuation.make_metadata, template, items, others, record["metrics"], text
     )
     return name, items, make_metadata
+
+
+def set_initial_state(manager: Checkpoints, state: Any) -> None:
+    """Lets later saves record how their states differ from this one; see `drift`."""
+    if manager.template is not None:
+        state, _ = foreign.split_json_items(state, manager.template.json_items)
+    manager.initial = matching.make_abstract_target(state)
 
 
 def _check_writable(manager: Checkpoints) -> None:
@@ -652,15 +684,15 @@ def _load_own(
     folder: AnyPath, path: AnyPath, request: _RestoreRequest, record: dict[str, Any]
 ) -> Any:
     state, description, partial, log, donate = request
-    given = leaves.flatten(state)
+    given = matching.make_target(state)
+    followed = given if partial else matching.follow_drift(given, record, log)
     read = functools.partial(orbax_io.restore, folder)
-    aliases = record.get("aliases", {})
-    stored, read = shared_variables.add_aliases(record["leaves"], aliases, read)
-    stored = shared_variables.drop_aliases(stored, state, given)
-    target, stored, read = replicas.adapt(given, stored, read, log)
-    check_target(record["description"], stored, description, target, partial, path)
+    target, stored, read = matching.adapt(followed, record, read, log)
+    matching.check_target(
+        record["description"], stored, description, target, partial, path
+    )
     if donate:
-        leaves.delete_arrays(given)
+        leaves.delete_arrays(given.flat)
     return leaves.load(target, stored, set(record.get("weak", ())), read)
 
 
@@ -674,28 +706,30 @@ def _load_items(
     state, description, partial, log, donate = request
     json_items = foreign.list_json_items(folder)
     state, wanted = foreign.split_json_items(state, json_items)
-    given = leaves.flatten(state)
-    stored, read = foreign.open_state(folder, given)
+    given = matching.make_target(state)
+    followed = given if partial else matching.follow_drift(given, record or {}, log)
+    stored, read = foreign.open_state(folder, followed.flat)
     if record is not None:
-        names = {leaf.name for leaf in given.leaves}
+        names = {leaf.name for leaf in followed.flat.leaves}
         aliases = record.get("aliases", {})
         aliases = {k: x for k, x in aliases.items() if k in names and x[0] in stored}
         stored, read = shared_variables.add_aliases(stored, aliases, read)
-    target, stored, read = replicas.adapt(given, stored, read, log)
+    stored = shared_variables.drop_aliases(stored, given.aliases)
+    target, stored, read = replicas.adapt(followed.flat, stored, read, log)
     weak = set(stored)  # orbax does not record weak types, so the target decides
     if record is not None:
         weak = set(record.get("weak", ()))
-        _check_model(record["description"], description, path)
-    remedy = _STATE_REMEDY
+        matching.check_model(record["description"], description, path)
+    remedy = matching.STATE_REMEDY
     if len(items := foreign.list_items(folder)) > 1:
         remedy = f"pass a dict of orbax's items {', '.join(items)} as the state"
-    _check_types(stored, target, partial, path, remedy)
+    matching.check_types(stored, target, partial, path, remedy)
     for item in foreign.list_other_items(folder):
         if item not in wanted:
             log(_describe_other_item(path, item, item in json_items))
     values = {item: foreign.read_json_item(folder, item) for item in wanted}
     if donate:
-        leaves.delete_arrays(given)
+        leaves.delete_arrays(given.flat)
     return leaves.load(target, stored, weak, read), values
 
 
@@ -802,59 +836,6 @@ def _has_quarantined(manager: Checkpoints) -> bool:
     with layout.report_unreachable(manager.folder):
         folder = manager.root / layout.QUARANTINE
         return bool(layout.list_names(folder) and layout.list_files(folder))
-
-
-def check_target(
-    stored_description: dict[str, Any],
-    stored_types: dict[str, str],
-    description: dict[str, Any] | None,
-    target: leaves.FlatState,
-    partial: bool,
-    path: AnyPath,
-) -> None:
-    """Raises a UserError unless a stored state can be restored into the target."""
-    _check_model(stored_description, description, path)
-    remedy = _STATE_REMEDY if description is None else _RUN_REMEDY
-    _check_types(stored_types, target, partial, path, remedy)
-
-
-def _check_model(
-    stored: dict[str, Any], description: dict[str, Any] | None, path: AnyPath
-) -> None:
-    if description is not None:
-        model = json.loads(json.dumps(description)).get("model")
-        check_compatible(stored.get("model"), model, "model", path)
-
-
-def _check_types(
-    stored_types: dict[str, str],
-    target: leaves.FlatState,
-    partial: bool,
-    path: AnyPath,
-    remedy: str,
-) -> None:
-    expected = leaves.expect_types(target, stored_types)
-    wanted = {k: v for k, v in stored_types.items() if k in expected or not partial}
-    check_compatible(wanted, expected, "state", path, remedy)
-
-
-def check_compatible(
-    saved: object,
-    expected: object,
-    field: str,
-    path: AnyPath,
-    remedy: str = _RUN_REMEDY,
-) -> None:
-    """Raises a UserError that names the first field where two JSON values differ."""
-    if isinstance(saved, dict) and isinstance(expected, dict):
-        for key in [*expected, *(key for key in saved if key not in expected)]:
-            old = saved.get(key, "absent")
-            new = expected.get(key, "absent")
-            check_compatible(old, new, f"{field}.{key}", path, remedy)
-    elif saved != expected:
-        raise UserError(
-            f"{field} is {expected} here but {saved} in the checkpoint {path}; {remedy}"
-        )
 
 
 def _prepare_folder(folder: AnyPath, root: AnyPath) -> None:

@@ -37,15 +37,23 @@ def merge(target: Any, restored: Any, in_place: bool) -> Any:
     if (nnx := sys.modules.get("flax.nnx")) is None:
         return restored
     is_object = _make_object_test(nnx)
-    nodes, structure = jax.tree.flatten(target, is_object)
-    objects = {i: x for i, x in enumerate(nodes) if is_object(x)}
-    if not objects:
+    nodes = jax.tree.leaves_with_path(target, is_object)
+    paths = [path for path, x in nodes if is_object(x)]
+    if not paths:
         return restored
-    merged = structure.flatten_up_to(restored)
-    for i, node in (objects if in_place else nnx.clone(objects)).items():
-        nnx.update(node, merged[i])
-        merged[i] = node
-    return structure.unflatten(merged)
+    objects = [x for _, x in nodes if is_object(x)]
+    by_path = dict(zip(paths, objects if in_place else nnx.clone(objects), strict=True))
+
+    def update(path: tuple[Any, ...], node: Any) -> Any:
+        if path not in by_path:
+            return node
+        nnx.update(by_path[path], node)
+        return by_path[path]
+
+    # By path, since the restored containers may have more items than the target's.
+    return jax.tree.map_with_path(
+        update, restored, is_leaf=lambda x: isinstance(x, nnx.State)
+    )
 
 
 def _make_object_test(nnx: Any) -> Callable[[Any], bool]:

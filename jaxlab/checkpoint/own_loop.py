@@ -15,7 +15,6 @@ from jaxlab.system.logs import Sink, get_logger
 logger = get_logger(__name__)
 _MAX_NAMES = 5
 """The number of ignored files that a warning names."""
-_Shapes = dict[str, tuple[int, ...]]
 
 
 class Resumed(NamedTuple):
@@ -36,17 +35,10 @@ class Saver:
         checkpoints: the open folder.
     """
 
-    def __init__(
-        self,
-        checkpoints: manager.Checkpoints,
-        every: int,
-        step: int,
-        shapes: _Shapes | None = None,
-    ) -> None:
+    def __init__(self, checkpoints: manager.Checkpoints, every: int, step: int) -> None:
         self.checkpoints = checkpoints
         self._every = every
         self._last = step
-        self._unchecked_shapes = shapes
 
     def __call__(
         self,
@@ -70,9 +62,6 @@ class Saver:
                 f"cannot save step {step}, as {self.checkpoints.folder} is at step "
                 f"{self._last}; count on from the step that `resume` returned"
             )
-        if self._unchecked_shapes:
-            _report_other_shapes(self._unchecked_shapes, _read_shapes(state))
-            self._unchecked_shapes = None
         with pauses.pause("checkpoint"):
             started = manager.save(self.checkpoints, step, state, metrics=metrics)
         self._last = max(self._last, step)
@@ -110,7 +99,9 @@ def resume(
             too, and never changed; new ones then get their layout. A warning names
             anything else in it.
         state: the initial state, as for `restore`. NNX objects in it are updated in
-            place.
+            place. A leaf whose dtype or shape changes in training comes back as it was
+            saved, and so do new items of dicts and lists. `save` warns of any change
+            that a restart would reject.
         every: number of steps between checkpoints.
         keep_last: number of most recent checkpoints to keep.
         keep_best: number with the lowest `eval/loss` in their metrics to keep as well.
@@ -144,6 +135,7 @@ def resume(
     )
     if checkpoints.ignored:
         _report_ignored(checkpoints)
+    manager.set_initial_state(checkpoints, state)
     restored = manager.restore(
         checkpoints, state, log=log, in_place=True, donate=donate
     )
@@ -155,28 +147,7 @@ def resume(
         message = f"resumed from step {step} in {checkpoints.folder}"
     if jax.process_index() == 0:
         log(message)
-    return Resumed(state, step, Saver(checkpoints, every, step, _read_shapes(state)))
-
-
-def _read_shapes(state: Any) -> _Shapes:
-    flat = leaves.flatten(state)
-    shapes = {
-        leaf.name: tuple(getattr(leaf.value, "shape", ())) for leaf in flat.leaves
-    }
-    # The number of `Replicas` may change, and a restart takes any.
-    return {k: x[1:] if k.endswith("/stacked") else x for k, x in shapes.items()}
-
-
-def _report_other_shapes(resumed: _Shapes, saved: _Shapes) -> None:
-    """Warns if the next `resume` would reject the state that is being saved."""
-    changed = [name for name in saved if resumed.get(name, saved[name]) != saved[name]]
-    if changed and jax.process_index() == 0:
-        name = changed[0]
-        logger.warning(
-            f"state.{name} is saved with the shape {saved[name]}, but `resume` got "
-            f"{resumed[name]}, so a restart will reject this checkpoint; with pmap, "
-            "save flax.jax_utils.unreplicate(state)"
-        )
+    return Resumed(state, step, Saver(checkpoints, every, step))
 
 
 def _report_ignored(checkpoints: manager.Checkpoints) -> None:

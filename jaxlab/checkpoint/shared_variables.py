@@ -50,13 +50,15 @@ def add_aliases(
     return {**stored, **types}, read_all
 
 
-def drop_aliases(
-    stored: Mapping[str, str], state: Any, flat: FlatState
-) -> dict[str, str]:
-    """Returns the stored types without the names that are aliases in this target."""
-    names = {leaf.name for leaf in flat.leaves}
-    if stored.keys() <= names or not nnx_objects.has_objects(state):
-        return dict(stored)
-    omitted = {join_keys(keys) for keys, _ in jax.tree.leaves_with_path(state)} - names
+def list_omitted(state: Any, flat: FlatState) -> set[str]:
+    """Returns the names of a target's leaves that its flattened form omits."""
+    if not nnx_objects.has_objects(state):
+        return set()
+    names = {join_keys(keys) for keys, _ in jax.tree.leaves_with_path(state)}
+    return names - {leaf.name for leaf in flat.leaves}
+
+
+def drop_aliases(stored: Mapping[str, str], omitted: set[str]) -> dict[str, str]:
+    """Returns the stored types without the names that a target omits as aliases."""
     # If it was replicated, the stored array is one level further down.
     return {k: v for k, v in stored.items() if not {k, k.rpartition("/")[0]} & omitted}

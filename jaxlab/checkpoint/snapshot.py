@@ -45,6 +45,7 @@ from jaxlab.checkpoint import (
     arrays,
     layout,
     leaves,
+    matching,
     nnx_objects,
     records,
     replicas,
@@ -52,11 +53,7 @@ from jaxlab.checkpoint import (
     shared_variables,
 )
 from jaxlab.checkpoint.layout import CorruptionError
-from jaxlab.checkpoint.manager import (
-    check_step,
-    check_target,
-    run_on_all_processes,
-)
+from jaxlab.checkpoint.manager import check_step, run_on_all_processes
 from jaxlab.checkpoint.shards import (
     Header,
     Range,
@@ -575,15 +572,17 @@ def restore_snapshot(
         UserError: the snapshot's model, or its array names, shapes or dtypes, differ;
             or a read failed.
     """
-    target = leaves.flatten(abstract_state)
+    target = matching.make_target(abstract_state)
 
     def load(key: SnapshotKey, paths: list[AnyPath]) -> Any:
         index = read_index(paths)
-        stored = shared_variables.drop_aliases(index.leaves, abstract_state, target)
+        stored = shared_variables.drop_aliases(index.leaves, target.aliases)
         read = functools.partial(_read_leaves, index)
-        flat, stored, read = replicas.adapt(target, stored, read, log)
+        flat, stored, read = replicas.adapt(target.flat, stored, read, log)
         path = snapshots.folder / f"{key.step}-*"
-        check_target(index.description, stored, description, flat, partial, path)
+        matching.check_target(
+            index.description, stored, description, flat, partial, path
+        )
         return leaves.load(flat, stored, index.weak, read)
 
     candidates = _list_candidates(snapshots, after)
