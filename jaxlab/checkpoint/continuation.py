@@ -6,16 +6,26 @@ manifest are files beside the items, which orbax and Flax ignore.
 """
 
 import base64
+import contextlib
 import functools
 import json
 import posixpath
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
 import numpy as np
 
-from jaxlab.checkpoint import foreign, layout, leaves, orbax_io, records, series
+from jaxlab.checkpoint import (
+    foreign,
+    layout,
+    leaves,
+    manifest,
+    orbax_io,
+    ranking,
+    records,
+    series,
+)
 from jaxlab.checkpoint.leaves import FlatState
 from jaxlab.errors import UserError
 from jaxlab.storage import AnyPath
@@ -23,7 +33,6 @@ from jaxlab.storage import AnyPath
 Files = dict[str, bytes]
 """Contents by relative path."""
 _SHARDINGS = "_sharding"
-_METRICS_FILE = f"{foreign.METRICS_ITEM}/metrics"
 
 
 class Template(NamedTuple):
@@ -39,6 +48,8 @@ class Template(NamedTuple):
     json_items: list[str]
     marker: dict[str, Any]
     """The entries of orbax's marker that are the same at each step."""
+    custom_metadata: dict[str, Any]
+    """The user's entry of that marker, for a save that gets none."""
     metric_tags: list[str]
     """The metrics that the manager was given, which its `best_fn` may read."""
 
@@ -47,13 +58,42 @@ class Template(NamedTuple):
         return self.prefix + str(step).zfill(self.width)
 
 
-def read_template(folder: AnyPath) -> Template:
+def find_template(
+    folders: Sequence[AnyPath], inspections: Sequence[records.Inspection]
+) -> tuple[Template | None, Files]:
+    """Finds the layout for new checkpoints, in a folder that another program began.
+
+    The layout is read from the last usable checkpoint that orbax or Flax wrote, or that
+    jaxlab wrote in their layout.
+
+    Returns:
+        That layout, and the files of the same checkpoint's items that are not pytrees.
+        (None, {}) if there is no such checkpoint.
+    """
+    pairs = list(zip(folders, inspections, strict=True))
+    foreign_folders = [x for x, y in pairs if y.origin == records.Origin.ORBAX]
+    for folder, inspection in reversed(pairs):
+        is_foreign = inspection.origin == records.Origin.ORBAX
+        if not (is_foreign or records.is_continuation(folder)):
+            continue
+        # A corrupt one is reported if it is restored. An earlier one has the layout.
+        with contextlib.suppress(ValueError, KeyError):
+            if layout.is_listed(folder / manifest.FILENAME):
+                manifest.verify_files(folder)
+            tags = ranking.find_tags([*foreign_folders, folder])
+            template = _read_template(folder, tags)
+            if template.items:
+                return template, _read_other_items(folder)
+    return None, {}
+
+
+def _read_template(folder: AnyPath, tags: list[str]) -> Template:
     """Returns a checkpoint's layout; raises `CorruptionError` or OSError."""
     prefix, digits = series.split_name(folder.name)
     width = len(digits) if digits.startswith("0") else 0
     if folder.is_file():  # Flax's reader takes a file and a folder of orbax alike
         names = list(foreign.list_leaves(folder)[""])
-        return Template(prefix, width, {"": names}, [], [], {}, [])
+        return Template(prefix, width, {"": names}, [], [], {}, {}, [])
     items = {}
     device_items = []
     for item in foreign.list_items(folder):
@@ -62,26 +102,47 @@ def read_template(folder: AnyPath) -> Template:
         if "jax.Array" in entries.values():
             device_items.append(item)
     marker = foreign.read_marker(folder)
-    shared = {k: marker[k] for k in ("item_handlers", "custom_metadata") if k in marker}
-    json_items = foreign.list_json_items(folder)
-    tags = _read_metric_tags(folder)
-    return Template(prefix, width, items, device_items, json_items, shared, tags)
+    return Template(
+        prefix,
+        width,
+        items,
+        device_items,
+        foreign.list_json_items(folder),
+        {key: x for key, x in marker.items() if key == "item_handlers"},
+        marker.get("custom_metadata") or {},
+        tags,
+    )
 
 
-def _read_metric_tags(folder: AnyPath) -> list[str]:
-    if records.is_continuation(folder):  # this step may have had no metrics
-        return records.read_record(folder)["metric_tags"]
-    if not (folder / _METRICS_FILE).is_file():
-        return []
-    metrics = json.loads((folder / _METRICS_FILE).read_bytes())
-    return list(metrics) if isinstance(metrics, dict) else []
-
-
-def read_other_items(folder: AnyPath) -> Files:
+def _read_other_items(folder: AnyPath) -> Files:
     """Returns the files of the items that are no pytrees."""
     items = foreign.list_other_items(folder)
     paths = [path for item in items for path in layout.list_files(folder / item)]
     return {str(path.relative_to(folder)): path.read_bytes() for path in paths}
+
+
+def describe_copies(
+    folder: AnyPath, others: Files, given: Collection[str], has_old_metadata: bool
+) -> str | None:
+    """Returns a warning if a new checkpoint repeats anything of an earlier one.
+
+    Args:
+        folder: the checkpoint folder.
+        others: the files of the items that are no pytrees.
+        given: those of these items that the save got.
+        has_old_metadata: whether it repeats orbax's `custom_metadata`.
+    """
+    copies = sorted({name.partition("/")[0] for name in others} - set(given))
+    remedies = ["put a JSON item into the state, a dict of the items"] if copies else []
+    if has_old_metadata:
+        copies.append("custom_metadata")
+        remedies.append("pass custom_metadata= to `save`")
+    if not copies:
+        return None
+    return (
+        f"new checkpoints in {folder} repeat an earlier step's {', '.join(copies)}; "
+        f"for values that change with the step, {' and '.join(remedies)}"
+    )
 
 
 def encode_json_items(values: Mapping[str, Any]) -> Files:
@@ -139,6 +200,7 @@ def make_metadata(
     others: Files,
     metrics: records.Metrics,
     record: bytes,
+    custom_metadata: Mapping[str, Any],
 ) -> Files:
     """Returns all files but the arrays' databases, like `orbax_io.make_metadata`.
 
@@ -148,9 +210,12 @@ def make_metadata(
         others: the files of the items that are no pytrees.
         metrics: the step's metrics.
         record: the description file.
+        custom_metadata: the step's entry of that name in orbax's marker.
     """
     described = {
-        item: orbax_io.make_metadata(orbax_io.outline_state(state), record)
+        item: orbax_io.make_metadata(
+            orbax_io.outline_state(state), record, custom_metadata
+        )
         for item, state in items.items()
     }
     if jax.process_index() > 0:
@@ -165,10 +230,8 @@ def make_metadata(
     handler = marker["item_handlers"].get(layout.STATE)
     marker["item_handlers"] = handler if "" in items else dict.fromkeys(items, handler)
     marker |= template.marker
-    # With only some of them, the manager's `best_fn` might fail.
-    if template.metric_tags and set(template.metric_tags) <= metrics.keys():
-        marker["metrics"] = {tag: float(x) for tag, x in metrics.items()}
-        files[_METRICS_FILE] = json.dumps(marker["metrics"]).encode()
+    if "" not in items:  # or else no manager reads it
+        files |= ranking.encode_file(template.metric_tags, metrics)
     return files | {layout.ORBAX_MARKER: json.dumps(marker).encode()}
 
 

@@ -47,6 +47,7 @@ from jaxlab.checkpoint import (
     matching,
     nnx_objects,
     orbax_io,
+    ranking,
     records,
     replicas,
     retention,
@@ -241,7 +242,9 @@ def _reload(manager: Checkpoints) -> None:
             pairs = sorted(names.items())
             folders = [] if manager.read_only else [root / name for _, name in pairs]
             inspections = layout.map_threads(records.inspect_folder, folders)
-            template, manager.other_items = _find_template(folders, inspections)
+            template, manager.other_items = continuation.find_template(
+                folders, inspections
+            )
         return pairs, ignored, inspections, template
 
     pairs, manager.ignored, inspections, template = broadcast_from_process_0(scan)
@@ -250,38 +253,15 @@ def _reload(manager: Checkpoints) -> None:
     manager.steps = set(manager.names)
     manager.foreign = {}
     manager.keep.losses = {}
-    for (step, name), (origin, loss, _) in zip(pairs, inspections, strict=False):
+    for (step, name), inspection in zip(pairs, inspections, strict=False):
+        origin, loss, _, is_ranked = inspection
         manager.keep.set_loss(step, loss)
+        manager.keep.set_ranked(step, is_ranked)
         if origin == Origin.ORBAX:
             manager.foreign[step] = name
         elif origin == Origin.UNKNOWN:
             manager.damaged.add(step)
             _warn(_describe_unknown(manager.folder / name))
-
-
-def _find_template(
-    folders: Sequence[AnyPath], inspections: Sequence[records.Inspection]
-) -> tuple[continuation.Template | None, dict[str, bytes]]:
-    """Finds the layout for new checkpoints, in a folder that another program began.
-
-    The layout is read from the last usable checkpoint that orbax or Flax wrote, or that
-    jaxlab wrote in their layout.
-
-    Returns:
-        That layout, and the files of the same checkpoint's items that are not pytrees.
-        (None, {}) if there is no such checkpoint.
-    """
-    for folder, inspection in reversed(list(zip(folders, inspections, strict=True))):
-        if inspection.origin != Origin.ORBAX and not records.is_continuation(folder):
-            continue
-        # A corrupt one is reported if it is restored. An earlier one has the layout.
-        with contextlib.suppress(ValueError, KeyError):
-            if layout.is_listed(folder / manifest.FILENAME):
-                manifest.verify_files(folder)
-            template = continuation.read_template(folder)
-            if template.items:
-                return template, continuation.read_other_items(folder)
-    return None, {}
 
 
 def _warn(message: str) -> None:
@@ -347,6 +327,7 @@ def save(
     metrics: Mapping[str, Any] | None = None,
     force: bool = False,
     before_commit: Callable[[], object] | None = None,
+    custom_metadata: Mapping[str, Any] | None = None,
 ) -> bool:
     """Starts an asynchronous save; the state may be donated once this returns.
 
@@ -366,6 +347,8 @@ def save(
             later ones are kept until the run has passed them.
         before_commit: called in process 0's background thread before the checkpoint
             counts, to store what must not be older than it, such as metrics.
+        custom_metadata: JSON for orbax's `metadata(step)`, as in its own `save`. If it
+            is None in a folder of orbax, the latest one is repeated, with a warning.
 
     Returns:
         False if skipped: this step or, without `force`, a later one has a checkpoint.
@@ -395,17 +378,20 @@ def save(
                 f"a checkpoint of step {step if step in existing else existing[-1]}"
             )
         return False
+    _check_metadata(custom_metadata)
     if manager.template is not None:
-        state, values = foreign.split_json_items(state, manager.template.json_items)
-        manager.other_items |= continuation.encode_json_items(values)
+        state, custom_metadata = _continue_extras(manager, state, custom_metadata)
     flat, record = _make_record(manager, state, description, encoded)
-    name, items, make_metadata = _plan_files(manager, step, flat, record)
+    name, items, make_metadata = _plan_files(
+        manager, step, flat, record, custom_metadata or {}
+    )
     shards = {item: arrays.copy_to_host(x.leaves) for item, x in items.items()}
     committed = [x.name for x in _locate_all(manager, existing).values()]
     manager.writing = step
     manager.names[step] = name
     manager.lineage.add(step)
     manager.keep.set_loss(step, records.find_loss(encoded))
+    _note_ranking(manager, step, encoded, records.has_tags(encoded, list_tags(manager)))
     own = _list_own(manager) | {step}
     expire = functools.partial(
         retention.remove_expired, _locate_all(manager, own), manager.keep, step
@@ -416,6 +402,52 @@ def save(
     kept = manager.keep.select(own, step) | manager.foreign.keys()
     manager.pending = writer.start_save(request), kept
     return True
+
+
+def _check_metadata(custom_metadata: Mapping[str, Any] | None) -> None:
+    try:
+        json.dumps(dict(custom_metadata or {}))
+    except (TypeError, ValueError) as error:
+        raise UserError(f"custom_metadata must be a dict of JSON: {error}") from error
+
+
+def _continue_extras(
+    manager: Checkpoints, state: Any, custom_metadata: Mapping[str, Any] | None
+) -> tuple[Any, Mapping[str, Any]]:
+    """Updates the items that are no pytrees, and warns of what is only repeated.
+
+    Returns:
+        The state without those items, and the step's `custom_metadata`.
+    """
+    template = manager.template
+    assert template is not None
+    state, values = foreign.split_json_items(state, template.json_items)
+    manager.other_items |= continuation.encode_json_items(values)
+    has_old_metadata = custom_metadata is None and bool(template.custom_metadata)
+    message = continuation.describe_copies(
+        manager.folder, manager.other_items, values, has_old_metadata
+    )
+    _warn_once(manager, "copies", message)
+    if custom_metadata is None:
+        return state, template.custom_metadata
+    manager.template = template._replace(custom_metadata={})  # it is outdated
+    return state, custom_metadata
+
+
+def list_tags(manager: Checkpoints) -> list[str]:
+    """Returns the metrics by which an orbax manager ranks the folder, if one does."""
+    return [] if manager.template is None else manager.template.metric_tags
+
+
+def _note_ranking(
+    manager: Checkpoints, step: int, metrics: records.Metrics, is_ranked: bool
+) -> None:
+    """Records whether an orbax manager ranks a step; warns if `metrics` fall short."""
+    manager.keep.set_ranked(step, is_ranked)
+    tags = list_tags(manager)
+    if tags and metrics and not is_ranked:
+        rule = ranking.describe(manager.folder, tags, keeps_ranked=False)
+        _warn_once(manager, "ranking", f"step {step} is not ranked yet: {rule}")
 
 
 def _make_record(
@@ -445,7 +477,11 @@ def _make_record(
 
 
 def _plan_files(
-    manager: Checkpoints, step: int, state: leaves.FlatState, record: dict[str, Any]
+    manager: Checkpoints,
+    step: int,
+    state: leaves.FlatState,
+    record: dict[str, Any],
+    custom_metadata: Mapping[str, Any],
 ) -> tuple[str, dict[str, leaves.FlatState], Callable[[], dict[str, bytes]]]:
     """Decides how a checkpoint is laid out: in jaxlab's way, or by the template.
 
@@ -459,7 +495,9 @@ def _plan_files(
     if template is None:
         outline = orbax_io.outline_state(state)
         text = json.dumps(record).encode()
-        make_metadata = functools.partial(orbax_io.make_metadata, outline, text)
+        make_metadata = functools.partial(
+            orbax_io.make_metadata, outline, text, custom_metadata
+        )
         return str(step), {layout.STATE: state}, make_metadata
     name = template.format_name(step)
     items = continuation.split_state(template, state)
@@ -475,7 +513,13 @@ def _plan_files(
     record = record | {"name": name, "metric_tags": template.metric_tags}
     text = json.dumps(record).encode()
     make_metadata = functools.partial(
-        continuation.make_metadata, template, items, others, record["metrics"], text
+        continuation.make_metadata,
+        template,
+        items,
+        others,
+        record["metrics"],
+        text,
+        custom_metadata,
     )
     return name, items, make_metadata
 
@@ -509,22 +553,24 @@ def record_metrics(
     encoded = records.encode_metrics(metrics)
     folder, _ = _locate(manager, step)
 
-    def store() -> Remaining:
+    def store() -> tuple[Remaining, bool]:
         with layout.report_unreachable(manager.folder):
-            inspection = records.inspect_folder(folder)
-            if inspection.origin != Origin.JAXLAB:
+            if records.inspect_folder(folder).origin != Origin.JAXLAB:
                 raise CheckpointError(
                     f"cannot store the metrics of step {step}, as {manager.folder} has "
                     "no checkpoint of it that jaxlab wrote"
                 )
             if encoded:
                 records.add_metrics(folder, encoded)
-        loss = records.find_loss(encoded) if BEST_METRIC in encoded else inspection.loss
-        manager.keep.set_loss(step, loss)
+                ranking.update_file(folder)
+            inspection = records.inspect_folder(folder)
+        manager.keep.set_loss(step, inspection.loss)
         own = _locate_all(manager, _list_own(manager) | {step})
-        return retention.remove_expired(own, manager.keep, step)
+        return retention.remove_expired(own, manager.keep, step), inspection.is_ranked
 
-    _update_steps(manager, broadcast_from_process_0(store))
+    remaining, is_ranked = broadcast_from_process_0(store)
+    _update_steps(manager, remaining)
+    _note_ranking(manager, step, encoded, is_ranked)
 
 
 def check_step(step: Any) -> int:

@@ -87,7 +87,9 @@ def _make_save_handler() -> Any:
     return SaveHandler()
 
 
-def make_metadata(outline: Any, record: bytes) -> dict[str, bytes]:
+def make_metadata(
+    outline: Any, record: bytes, custom_metadata: Mapping[str, Any]
+) -> dict[str, bytes]:
     """Returns all files of a checkpoint but the arrays' databases, by relative path.
 
     Only process 0 gets any. orbax numbers its saves with a global counter, so all
@@ -96,6 +98,7 @@ def make_metadata(outline: Any, record: bytes) -> dict[str, bytes]:
     Args:
         outline: from `outline_state`.
         record: the description file.
+        custom_metadata: the step's entry of that name in orbax's marker.
     """
     values, structure = jax.tree.flatten(to_containers(outline))
     # Strings may change in some processes only, but all must count the same saves.
@@ -106,6 +109,7 @@ def make_metadata(outline: Any, record: bytes) -> dict[str, bytes]:
         return {}
     marker = json.loads(files[layout.ORBAX_MARKER])
     marker |= {key: time.time_ns() for key in marker if key.endswith("timestamp_nsecs")}
+    marker["custom_metadata"] = dict(custom_metadata)
     return files | {
         layout.DESCRIPTION: record,
         layout.ORBAX_MARKER: json.dumps(marker).encode(),

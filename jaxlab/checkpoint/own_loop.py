@@ -5,7 +5,7 @@ from typing import Any, NamedTuple, SupportsIndex
 
 import jax
 
-from jaxlab.checkpoint import layout, leaves, manager, records
+from jaxlab.checkpoint import layout, leaves, manager, ranking, records
 from jaxlab.errors import CheckpointError, ConfigError
 from jaxlab.parallel.multihost import broadcast_from_process_0
 from jaxlab.storage import AnyPath
@@ -46,10 +46,12 @@ class Saver:
         state: Any,
         metrics: Mapping[str, Any] | None = None,
         force: bool = False,
+        custom_metadata: Mapping[str, Any] | None = None,
     ) -> bool:
         """Starts a save if one is due or with `force`, and returns whether it did.
 
         If the step has been saved already, `metrics` are added to its checkpoint.
+        `custom_metadata` is stored with a new one, as by `checkpoint.save`.
         """
         step = manager.check_step(step)
         is_due = force or step // self._every != self._last // self._every
@@ -63,7 +65,13 @@ class Saver:
                 f"{self._last}; count on from the step that `resume` returned"
             )
         with pauses.pause("checkpoint"):
-            started = manager.save(self.checkpoints, step, state, metrics=metrics)
+            started = manager.save(
+                self.checkpoints,
+                step,
+                state,
+                metrics=metrics,
+                custom_metadata=custom_metadata,
+            )
         self._last = max(self._last, step)
         return started
 
@@ -112,8 +120,9 @@ def resume(
 
     Returns:
         The state, its step, and a function `save(step, state, metrics=None,
-        force=False)` to call after each step. At the first start these are `state`
-        itself and step 0. A pending save is finished when the program exits.
+        force=False, custom_metadata=None)` to call after each step. At the first start
+        these are `state` itself and step 0. A pending save is finished when the program
+        exits.
 
     Examples:
         >>> from jaxlab.checkpoint import resume
@@ -147,6 +156,8 @@ def resume(
         message = f"resumed from step {step} in {checkpoints.folder}"
     if jax.process_index() == 0:
         log(message)
+        if tags := manager.list_tags(checkpoints):
+            logger.warning(ranking.describe(checkpoints.folder, tags, keep_best > 0))
     return Resumed(state, step, Saver(checkpoints, every, step))
 
 

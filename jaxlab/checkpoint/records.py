@@ -10,7 +10,7 @@ import enum
 import hashlib
 import json
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from jaxlab import storage
@@ -44,6 +44,8 @@ class Inspection(NamedTuple):
     """Its `eval/loss`, if that is known and finite."""
     has_lost_metrics: bool = False
     """The added metrics are corrupt, so this may be the best checkpoint."""
+    is_ranked: bool = False
+    """It has all the metrics by which an orbax manager ranks its folder."""
 
 
 def inspect_folder(folder: AnyPath) -> Inspection:
@@ -58,7 +60,7 @@ def inspect_folder(folder: AnyPath) -> Inspection:
         return Inspection(Origin.ORBAX if is_flax else Origin.ABSENT)
     try:
         text = _read_description(folder)
-        metrics = _parse_record(text)["metrics"]
+        record = _parse_record(text)
     except CorruptionError:
         if digest is not None:
             return Inspection(Origin.JAXLAB)
@@ -67,9 +69,16 @@ def inspect_folder(folder: AnyPath) -> Inspection:
     if digest not in (None, hashlib.sha256(text).hexdigest()):
         return Inspection(Origin.JAXLAB)  # a corrupt one must not outrank a valid one
     try:
-        return Inspection(Origin.JAXLAB, find_loss(metrics | _read_added(folder)))
+        metrics = record["metrics"] | _read_added(folder)
     except CorruptionError:
         return Inspection(Origin.JAXLAB, has_lost_metrics=True)
+    is_ranked = has_tags(metrics, record.get("metric_tags", ()))
+    return Inspection(Origin.JAXLAB, find_loss(metrics), is_ranked=is_ranked)
+
+
+def has_tags(metrics: Metrics, tags: Sequence[str]) -> bool:
+    """Returns whether there are any tags, and the metrics have them all."""
+    return bool(tags) and set(tags) <= metrics.keys()
 
 
 def find_loss(metrics: Metrics) -> float | None:

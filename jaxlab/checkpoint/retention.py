@@ -1,6 +1,7 @@
 """Decides which checkpoints have expired, and removes them."""
 
 import contextlib
+import copy
 import dataclasses
 import itertools
 from collections.abc import Iterable, Iterator, Mapping
@@ -20,12 +21,16 @@ Remaining = dict[str, float | None]
 class RetentionPolicy:
     """Keeps the `last` latest and the `best` lowest-loss steps.
 
-    `losses` holds `eval/loss` by step, where it is finite.
+    Attributes:
+        losses: `eval/loss` by step, where it is finite.
+        ranked: the steps that an orbax manager ranks. All are kept unless `best` is 0,
+            since its rule is unknown; see `ranking`.
     """
 
     last: int
     best: int
     losses: dict[int, float] = dataclasses.field(default_factory=dict)
+    ranked: set[int] = dataclasses.field(default_factory=set)
 
     def set_loss(self, step: int, loss: float | None) -> None:
         """Records a step's evaluation loss; None removes it."""
@@ -33,6 +38,13 @@ class RetentionPolicy:
             self.losses.pop(step, None)
         else:
             self.losses[step] = loss
+
+    def set_ranked(self, step: int, is_ranked: bool) -> None:
+        """Records whether an orbax manager ranks a step."""
+        if is_ranked:
+            self.ranked.add(step)
+        else:
+            self.ranked.discard(step)
 
     def would_keep(self, loss: float) -> bool:
         """Returns whether a new checkpoint with this loss would be among the best."""
@@ -46,7 +58,10 @@ class RetentionPolicy:
         """
         steps = sorted(steps)
         later = [s for s in steps if current is not None and s > current]
-        return {*steps[-self.last - len(later) :], *self.list_best(steps)}
+        kept = {*steps[-self.last - len(later) :], *self.list_best(steps)}
+        if self.best:
+            kept.update(self.ranked.intersection(steps))
+        return kept
 
     def list_best(self, steps: Iterable[int]) -> list[int]:
         """Returns those of the steps that are kept for their loss."""
@@ -66,7 +81,7 @@ def remove_expired(
 
     A failure is only logged: that checkpoint remains, and expires again next time.
     """
-    policy = dataclasses.replace(policy, losses=dict(policy.losses))
+    policy = copy.deepcopy(policy)
     root = folders[current].parent
     remaining = set(folders)
     expired = remaining - policy.select(remaining, current)
@@ -105,7 +120,7 @@ def _remove_if_expired(
         UserError: the checkpoint is not jaxlab's, or its added metrics are corrupt.
     """
     folder = folders[step]
-    origin, loss, has_lost_metrics = records.inspect_folder(folder)
+    origin, loss, has_lost_metrics, is_ranked = records.inspect_folder(folder)
     if origin == records.Origin.ABSENT:
         return True
     if origin != records.Origin.JAXLAB:
@@ -116,6 +131,7 @@ def _remove_if_expired(
             "file to let it expire"
         )
     policy.set_loss(step, loss)
+    policy.set_ranked(step, is_ranked)
     if loss is not None:
         for rival in set(policy.list_best(steps)) - {step, current}:
             policy.set_loss(rival, records.inspect_folder(folders[rival]).loss)

@@ -209,6 +209,7 @@ def _stage(request: SaveRequest, metadata: Metadata, peers: _Peers, token: str) 
         return name, manifest.describe_file(contents[name])
 
     files.update(layout.map_threads(store, sorted(contents.keys() - markers)))
+    files.pop(layout.ORBAX_METRICS, None)
     if request.before_commit is not None:
         request.before_commit()
     manifest.write_manifest(folder, (), files)

@@ -3,6 +3,8 @@
 The twin of each folder is one to which the same library saved the later steps too.
 """
 
+import json
+import random
 import shutil
 import warnings
 
@@ -18,6 +20,7 @@ from flax.training import checkpoints
 from flax.training.train_state import TrainState
 
 from jaxlab import checkpoint, storage
+from jaxlab.checkpoint import layout, manifest
 from jaxlab.errors import CheckpointError, UserError
 from tests.checkpoint.support.faults import copy_tree, read_tree
 from tests.support.cases import campaign
@@ -217,6 +220,113 @@ def test_manager_ranks_new_steps_by_their_metrics(tmp_path):
     options = ocp.CheckpointManagerOptions(**best)
     with ocp.CheckpointManager(tmp_path, options=options) as manager:
         assert (manager.best_step(), manager.latest_step()) == (3, 4)
+
+
+def open_manager(folder, **options):
+    return ocp.CheckpointManager(
+        folder, options=ocp.CheckpointManagerOptions(**options)
+    )
+
+
+@pytest.mark.seeds(0)
+def test_manager_finds_every_step_that_it_would_have_kept(tmp_path, caplog, seed):
+    rng = random.Random(seed)
+    weight = rng.uniform(-1, 1)
+    options = {
+        "best_fn": lambda x: x["accuracy"] + weight * x["eval/loss"],
+        "best_mode": rng.choice(["min", "max"]),
+        "max_to_keep": rng.randint(1, 3),
+    }
+    ours, twin = tmp_path / "ours", tmp_path / "twin"
+    scores = {
+        x: {"accuracy": rng.random(), "eval/loss": rng.random()} for x in range(9)
+    }
+    unscored = {1, 5}  # among them the manager's own last step
+    with open_manager(twin, **options) as manager:
+        for step in range(9):
+            metrics = None if step in unscored else scores[step]
+            manager.save(step, args=ocp.args.StandardSave([step]), metrics=metrics)
+            if step == 1:
+                manager.wait_until_finished()
+                shutil.copytree(twin, ours)
+    for step in range(2, 9):
+        if step == 2 or rng.random() < 0.3:
+            _, _, save = checkpoint.resume(ours, [0], keep_last=1)
+        metrics = {} if step in unscored else scores[step]
+        stale = dict.fromkeys(metrics, 9.0)
+        save(step, [step], rng.choice([None, stale, dict(list(metrics.items())[:1])]))
+        save(step, [step], metrics)
+        save.wait()
+    assert "by the metrics accuracy, eval/loss" in caplog.text
+    with (
+        open_manager(ours, **options) as actual,
+        open_manager(twin, **options) as other,
+    ):
+        assert actual.best_step() == other.best_step()
+        assert 5 not in actual.all_steps()
+        for step in set(other.all_steps()) - unscored:
+            assert actual.metadata(step).metrics == other.metadata(step).metrics
+            assert actual.restore(step) == [step]
+    _, start, save = checkpoint.resume(ours, [0], keep_last=1, keep_best=0)
+    assert start == 8  # later metrics have left it valid
+    save(9, [9], scores[0])
+    save.wait()
+    assert list_names(ours) == {"0", "1", "9"}
+
+
+@pytest.mark.parametrize(
+    ("metrics", "warning"),
+    [({"a": 1, "b": 2}, "step 2 is not ranked yet"), (0.5, "metrics that are no dict")],
+)
+def test_step_that_the_manager_cannot_rank_is_reported(
+    tmp_path, caplog, metrics, warning
+):
+    save_with_orbax(tmp_path, 1, ocp.args.StandardSave([1]), metrics, best_fn=bool)
+    with checkpoint.open_checkpoints(tmp_path) as manager:
+        checkpoint.save(manager, 2, [2], metrics={"a": 3})
+    assert warning in caplog.text
+    with open_manager(tmp_path, best_fn=bool) as manager:
+        assert manager.best_step() == 1
+
+
+def test_metrics_that_a_manifest_lists_stay_valid(tmp_path, caplog):
+    save_with_orbax(tmp_path, 1, ocp.args.StandardSave([1]), {"a": 1}, best_fn=len)
+    with checkpoint.open_checkpoints(tmp_path) as manager:
+        checkpoint.save(manager, 2, [2], metrics={"a": 2})
+    path = tmp_path / "2" / layout.MANIFEST
+    listing = json.loads(path.read_text())
+    data = (tmp_path / "2" / layout.ORBAX_METRICS).read_bytes()
+    listing["files"][layout.ORBAX_METRICS] = manifest.describe_file(data)  # as 0.9 did
+    path.write_text(json.dumps(listing))
+    checkpoint.resume(tmp_path, [0]).save(2, [2], {"a": 3})
+    assert "orbax still reads the earlier metrics" in caplog.text
+    assert checkpoint.resume(tmp_path, [0]).step == 2
+
+
+def test_metadata_and_items_are_the_new_steps_or_reported(tmp_path, caplog):
+    items = ocp.args.Composite(
+        params=ocp.args.StandardSave([1]), data=ocp.args.JsonSave({"position": 1})
+    )
+    with open_manager(tmp_path) as manager:
+        manager.save(1, args=items, custom_metadata={"epoch": 1})
+    _, _, save = checkpoint.resume(tmp_path, [0], keep_last=9, log=len)
+    for step in (2, 3):
+        save(step, [step])
+    save.wait()
+    assert caplog.text.count("repeat an earlier step's data, custom_metadata;") == 1
+    caplog.clear()
+    state = {"params": [4], "data": {"position": 4}}
+    _, _, save = checkpoint.resume(tmp_path, state, keep_last=9)
+    with pytest.raises(UserError, match="custom_metadata must be a dict of JSON"):
+        save(4, state, custom_metadata={"epoch": jnp.ones(1)})
+    save(4, state, custom_metadata={"epoch": 4})
+    save(5, state)
+    save.wait()
+    assert "repeat" not in caplog.text
+    with open_manager(tmp_path) as manager:
+        metadata = [manager.metadata(x).custom_metadata for x in (3, 4, 5)]
+        assert metadata == [{"epoch": 1}, {"epoch": 4}, {}]
+        assert [manager.restore(x).data["position"] for x in (3, 4)] == [1, 4]
 
 
 def test_corrupt_continuation_gives_way_to_the_previous(folder, tmp_path, caplog):
