@@ -266,6 +266,8 @@ class Checkpoint:
     """host-local folder for snapshots, if the shared file system is too slow; each is
     replicated to a second host; `~` and environment variables are expanded; empty: next
     to the checkpoints"""
+    keep_every: int = 0
+    """also keep each checkpoint whose step is a multiple of this; 0: none"""
 
 
 @dataclass(frozen=True)

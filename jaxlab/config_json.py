@@ -106,6 +106,7 @@ LATER_DEFAULTS = {
     "Gossip": {"correct_drift": False},
     "NoLoCo": {"correct_drift": False},
     "Evaluate": {"holdout_fraction": 0.0, "version": 1},
+    "Checkpoint": {"keep_every": 0},
     "Health": {"monitor": True},
     "Island": {"may_differ": (), "exchange": "streaming", "max_mbit": 0.0},
     "Data": {

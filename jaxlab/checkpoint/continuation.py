@@ -32,6 +32,7 @@ from jaxlab.storage import AnyPath
 
 Files = dict[str, bytes]
 """Contents by relative path."""
+_DEFAULT_ITEM = "default"
 _SHARDINGS = "_sharding"
 
 
@@ -56,6 +57,20 @@ class Template(NamedTuple):
     def format_name(self, step: int) -> str:
         """Returns the name of a step's folder."""
         return self.prefix + str(step).zfill(self.width)
+
+
+def make_default_template(state: FlatState) -> Template:
+    """Returns the layout in which orbax's manager saves one pytree by default."""
+    return Template(
+        prefix="",
+        width=0,
+        items={_DEFAULT_ITEM: [leaf.name for leaf in state.leaves]},
+        device_items=[_DEFAULT_ITEM],
+        json_items=[],
+        marker={},
+        custom_metadata={},
+        metric_tags=[],
+    )
 
 
 def find_template(

@@ -9,6 +9,7 @@ background, with checksums. `restore` verifies what it reads against those.
     <step>/manifest.json          written last; see `manifest` and `layout`
 
 In a folder that orbax or Flax began, it has their layout instead; see `continuation`.
+So it has in a folder that was begun with `orbax_layout`.
 
 A checkpoint is moved or removed only if its contents prove that jaxlab wrote it. If its
 bytes are wrong it is moved to `damaged/`, and if it has expired it is removed. A failed
@@ -97,6 +98,7 @@ class Checkpoints:
         template: the layout of new checkpoints, if another program began the folder.
         other_items: on process 0, the latest files of that layout's items that are no
             pytrees.
+        orbax_layout: whether the first checkpoint gets orbax's default layout.
         initial: the state that `resume` got, and that a restart will pass again.
         warned: the topics of the warnings that are given only once.
     """
@@ -116,6 +118,7 @@ class Checkpoints:
     ignored: list[str] = dataclasses.field(default_factory=list)
     template: continuation.Template | None = None
     other_items: dict[str, bytes] = dataclasses.field(default_factory=dict, repr=False)
+    orbax_layout: bool = False
     initial: matching.Target | None = dataclasses.field(default=None, repr=False)
     warned: set[str] = dataclasses.field(default_factory=set)
 
@@ -169,6 +172,8 @@ def open_checkpoints(
     keep_last: int = 2,
     keep_best: int = 1,
     read_only: bool = False,
+    keep_every: int = 0,
+    orbax_layout: bool = False,
 ) -> Checkpoints:
     """Opens or creates a checkpoint folder; orbax or Flax may have begun it.
 
@@ -177,9 +182,13 @@ def open_checkpoints(
         keep_last: number of most recent checkpoints to keep, at least 1.
         keep_best: number with the lowest finite `eval/loss` to keep as well.
         read_only: never move, remove or save anything; safe while a job writes here.
+        keep_every: also keep each checkpoint whose step is a multiple of this; 0: none.
+        orbax_layout: begin an empty folder in the default layout of orbax's
+            `CheckpointManager`, whose `restore(step)` then returns the state. A folder
+            that has checkpoints keeps their layout.
 
     Raises:
-        ConfigError: `keep_last` or `keep_best` is too small.
+        ConfigError: `keep_last`, `keep_best` or `keep_every` is too small.
         UserError: the folder cannot be created or read, or cannot take a checkpoint.
 
     Examples:
@@ -193,14 +202,22 @@ def open_checkpoints(
             f"keep_last is {keep_last} and keep_best is {keep_best}, "
             "but they must be at least 1 and 0"
         )
+    if keep_every < 0:
+        raise ConfigError(
+            f"keep_every is {keep_every}, but must be a number of steps, or 0 (none)"
+        )
     folder = as_path(folder)
     root = absolute_path(folder) if isinstance(folder, Path) else folder
     if not read_only:
         broadcast_from_process_0(functools.partial(_prepare_folder, folder, root))
-    manager = Checkpoints(
-        folder, root, read_only, RetentionPolicy(keep_last, keep_best)
-    )
+    keep = RetentionPolicy(keep_last, keep_best, every=keep_every)
+    manager = Checkpoints(folder, root, read_only, keep, orbax_layout=orbax_layout)
     _reload(manager)
+    if orbax_layout and not read_only and list_steps(manager) and not manager.template:
+        _warn(
+            f"orbax_layout has no effect, as the checkpoints in {folder} have jaxlab's "
+            "layout; choose an empty folder"
+        )
     manager.orbax = _LazyOrbaxManager(manager)
     return manager
 
@@ -382,6 +399,8 @@ def save(
     if manager.template is not None:
         state, custom_metadata = _continue_extras(manager, state, custom_metadata)
     flat, record = _make_record(manager, state, description, encoded)
+    if manager.orbax_layout and not existing:
+        manager.template = continuation.make_default_template(flat)
     name, items, make_metadata = _plan_files(
         manager, step, flat, record, custom_metadata or {}
     )

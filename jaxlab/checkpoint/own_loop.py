@@ -98,6 +98,8 @@ def resume(
     keep_best: int = 1,
     log: Sink = print,
     donate: bool = False,
+    keep_every: int = 0,
+    orbax_layout: bool = False,
 ) -> Resumed:
     """Restores a loop's latest valid checkpoint, if it has one.
 
@@ -117,6 +119,9 @@ def resume(
             corrupt checkpoint.
         donate: if there is a checkpoint, delete the JAX arrays of `state` before it is
             read, so that the devices never hold both.
+        keep_every: also keep each checkpoint whose step is a multiple of this; 0: none.
+        orbax_layout: begin an empty folder in the default layout of orbax's
+            `CheckpointManager`, whose `restore(step)` then returns the state.
 
     Returns:
         The state, its step, and a function `save(step, state, metrics=None,
@@ -140,7 +145,11 @@ def resume(
         raise ConfigError(f"every is {every}, but must be at least 1")
     leaves.flatten(state)  # rejects a leaf now, rather than at the first save
     checkpoints = manager.open_checkpoints(
-        folder, keep_last=keep_last, keep_best=keep_best
+        folder,
+        keep_last=keep_last,
+        keep_best=keep_best,
+        keep_every=keep_every,
+        orbax_layout=orbax_layout,
     )
     if checkpoints.ignored:
         _report_ignored(checkpoints)

@@ -25,12 +25,14 @@ class RetentionPolicy:
         losses: `eval/loss` by step, where it is finite.
         ranked: the steps that an orbax manager ranks. All are kept unless `best` is 0,
             since its rule is unknown; see `ranking`.
+        every: unless it is 0, the multiples of this step are kept too.
     """
 
     last: int
     best: int
     losses: dict[int, float] = dataclasses.field(default_factory=dict)
     ranked: set[int] = dataclasses.field(default_factory=set)
+    every: int = 0
 
     def set_loss(self, step: int, loss: float | None) -> None:
         """Records a step's evaluation loss; None removes it."""
@@ -61,6 +63,8 @@ class RetentionPolicy:
         kept = {*steps[-self.last - len(later) :], *self.list_best(steps)}
         if self.best:
             kept.update(self.ranked.intersection(steps))
+        if self.every:
+            kept.update(s for s in steps if s % self.every == 0)
         return kept
 
     def list_best(self, steps: Iterable[int]) -> list[int]:

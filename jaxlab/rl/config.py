@@ -491,6 +491,7 @@ def _check_ranges(run: RLRun) -> None:
         "curation.n_min": (run.curation.n_min, 1),
         "curation.per_task": (run.curation.per_task, 1),
         "checkpoint.keep_last": (run.checkpoint.keep_last, 1),
+        "checkpoint.keep_every": (run.checkpoint.keep_every, 0),
     }
     for name, (value, minimum) in minimums.items():
         if value < minimum:

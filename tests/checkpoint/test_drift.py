@@ -89,15 +89,12 @@ def test_drawn_drifts_survive_restarts(tmp_path, caplog, seed):
     drifts = rng.sample(list(RESTORED.values()), len(RESTORED))
     make_state, _ = draw_program(rng, drifts)
     item = "default" if seed % 2 else "state"
-    if item == "default":
-        with ocp.CheckpointManager(tmp_path) as manager:
-            manager.save(0, args=ocp.args.StandardSave({"w": put([0] * 3)}))
-        with checkpoint.open_checkpoints(tmp_path) as manager:
-            checkpoint.save(manager, 1, make_state(0))
     previous = 0
     for step in (2, 3, 5, 6):
         donate = rng.random() < 0.5
-        state, _, save = checkpoint.resume(tmp_path, make_state(0), donate=donate)
+        state, _, save = checkpoint.resume(
+            tmp_path, make_state(0), donate=donate, orbax_layout=item == "default"
+        )
         assert_same(state, make_state(previous))
         save(step, make_state(step))
         save.wait()

@@ -148,6 +148,36 @@ def test_manager_reads_the_latest_step(tmp_path, kind, options):
     continue_loop(ours, make_varied_state, 12, [])
 
 
+def test_empty_folder_gets_the_default_layout_of_orbax_on_request(tmp_path):
+    ours, twin = tmp_path / "ours", tmp_path / "twin"
+    extras = {"metrics": {"accuracy": 0.5}, "custom_metadata": {"epoch": 2}}
+    with open_manager(twin, best_fn=len) as manager:
+        manager.save(2, args=ocp.args.StandardSave(make_varied_state(2)), **extras)
+    _, _, save = checkpoint.resume(ours, make_varied_state(0), orbax_layout=True)
+    save(1, make_varied_state(1))
+    save(2, make_varied_state(2), **extras)
+    save.wait()
+    for args in None, ocp.args.StandardRestore(make_varied_state(0)):
+        actual, expected = (read_with_orbax(x, args) for x in (ours, twin))
+        assert describe(actual) == describe(expected)
+    with open_manager(ours, best_fn=lambda x: x["accuracy"]) as manager:
+        metadata = manager.metadata(manager.best_step())
+    assert {key: getattr(metadata, key) for key in extras} == extras
+    continue_loop(ours, make_varied_state, 2, [3, 4])  # without the option
+    assert list_names(ours) == {"3", "4"} and (ours / "4/default").is_dir()
+
+
+def test_folder_of_jaxlab_keeps_its_layout(tmp_path, caplog):
+    for step, orbax_layout in (1, False), (2, True):
+        _, _, save = checkpoint.resume(tmp_path, [0], orbax_layout=orbax_layout)
+        save(step, [step], custom_metadata={"epoch": step})
+        save.wait()
+    assert "orbax_layout has no effect" in caplog.text
+    with open_manager(tmp_path) as manager:
+        assert manager.restore(2)["state"] == [2]
+        assert manager.metadata(2).custom_metadata == {"epoch": 2}
+
+
 def test_composite_keeps_its_items(tmp_path):
     def make(step):
         return {

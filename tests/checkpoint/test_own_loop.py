@@ -96,6 +96,22 @@ def test_saves_are_due_after_each_multiple_and_never_go_back(tmp_path):
         checkpoint.resume(tmp_path / "new", [object()])
 
 
+def test_every_nth_step_is_kept_as_by_orbax(tmp_path):
+    options = ocp.CheckpointManagerOptions(max_to_keep=1, keep_period=4)
+    with ocp.CheckpointManager(tmp_path / "twin", options=options) as twin:
+        for step in range(2, 12, 2):
+            twin.save(step, args=ocp.args.JsonSave({}))
+            _, _, save = checkpoint.resume(
+                tmp_path / "ours", [0], keep_last=1, keep_every=4
+            )
+            save(step, [step])
+            save.wait()
+    stored = checkpoint.open_checkpoints(tmp_path / "ours", read_only=True)
+    assert checkpoint.list_steps(stored) == twin.all_steps() == [4, 8, 10]
+    with pytest.raises(ConfigError, match="keep_every is -1"):
+        checkpoint.resume(tmp_path, [0], keep_every=-1)
+
+
 @pytest.mark.slow
 def test_orbax_saves_of_the_program_run_at_the_same_time(tmp_path):
     state, _, save = checkpoint.resume(tmp_path / "ours", {"w": jnp.ones(2)})

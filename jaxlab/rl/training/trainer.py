@@ -268,7 +268,10 @@ class Trainer:
                 enter(jax.set_mesh(self.mesh))
             checkpoints = enter(
                 checkpoint.open_checkpoints(
-                    out / "checkpoints", keep_last=config.keep_last, keep_best=0
+                    out / "checkpoints",
+                    keep_last=config.keep_last,
+                    keep_best=0,
+                    keep_every=config.keep_every,
                 )
             )
             check_free_space(checkpoints, _replace_frozen(self.abstract, None))

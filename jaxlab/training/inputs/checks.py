@@ -20,6 +20,7 @@ def validate(run: Run, mesh: MeshShape) -> None:
             f"checkpoint.keep_last is {run.checkpoint.keep_last}, and "
             "must be at least 1, or there is nothing to resume from"
         )
+    _check_keep_every(run)
     if not 0 <= run.checkpoint.snapshot_seconds < float("inf"):
         raise ConfigError(
             f"checkpoint.snapshot_seconds is {run.checkpoint.snapshot_seconds}, and "
@@ -51,6 +52,17 @@ def validate(run: Run, mesh: MeshShape) -> None:
             f"seq_len {run.seq_len} is not a multiple of mesh.tensor {mesh.tensor}, "
             f"but parallel.overlap {mode} shards the sequence dimension; change either "
             "value, or pass --parallel.overlap off"
+        )
+
+
+def _check_keep_every(run: Run) -> None:
+    every = run.checkpoint.every
+    keep_every = run.checkpoint.keep_every
+    is_saved = keep_every > 0 and every > 0 and keep_every % every == 0
+    if keep_every and not is_saved:
+        raise ConfigError(
+            f"checkpoint.keep_every is {keep_every}, and must be 0 (none) or a "
+            f"positive multiple of checkpoint.every, which is {every}"
         )
 
 

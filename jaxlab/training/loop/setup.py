@@ -184,7 +184,10 @@ def _open_stores(
         open_snapshots(folder / "snapshots", seconds, logger.info, local=local)
     )
     checkpoints = checkpoint.open_checkpoints(
-        folder, keep_last=options.keep_last, keep_best=options.keep_best
+        folder,
+        keep_last=options.keep_last,
+        keep_best=options.keep_best,
+        keep_every=options.keep_every,
     )
     stack.callback(checkpoints.close)
     return checkpoints, snapshots

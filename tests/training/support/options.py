@@ -146,6 +146,7 @@ ROWS = {
     "Checkpoint.every": Row(1, "output", "one device"),
     "Checkpoint.keep_last": Row(1, "output", "one device"),
     "Checkpoint.keep_best": Row(-1, "error"),
+    "Checkpoint.keep_every": Elsewhere("tests/training/test_retention.py"),
     "Checkpoint.snapshot_seconds": Elsewhere("tests/checkpoint/test_snapshot.py"),
     "Checkpoint.snapshot_folder": Elsewhere("tests/checkpoint/test_replication.py"),
     "Sample.prompt": Row("class ", "output", "sample"),
