@@ -9,7 +9,7 @@ background, with checksums. `restore` verifies what it reads against those.
     <step>/manifest.json          written last; see `manifest` and `layout`
 
 In a folder that orbax or Flax began, it has their layout instead; see `continuation`.
-So it has in a folder that was begun with `orbax_layout`.
+With `orbax_layout`, an empty folder gets orbax's default layout in the same way.
 
 A checkpoint is moved or removed only if its contents prove that jaxlab wrote it. If its
 bytes are wrong it is moved to `damaged/`, and if it has expired it is removed. A failed
@@ -22,7 +22,6 @@ the same results and errors. Only process 0 lists, commits, moves and removes.
 
 import contextlib
 import dataclasses
-import errno
 import functools
 import json
 import operator
@@ -34,7 +33,6 @@ from pathlib import Path
 from typing import Any, NamedTuple, SupportsIndex
 
 import jax
-import numpy as np
 
 from jaxlab.checkpoint import (
     arrays,
@@ -48,6 +46,7 @@ from jaxlab.checkpoint import (
     matching,
     nnx_objects,
     orbax_io,
+    preflight,
     ranking,
     records,
     replicas,
@@ -63,13 +62,11 @@ from jaxlab.checkpoint.records import Origin
 from jaxlab.checkpoint.retention import Remaining, RetentionPolicy
 from jaxlab.errors import CheckpointError, ConfigError, UserError
 from jaxlab.parallel.multihost import all_gather_text, broadcast_from_process_0
-from jaxlab.storage import AnyPath, StorageError, as_path, remove_tree, require_local
+from jaxlab.storage import AnyPath, StorageError, as_path, require_local
 from jaxlab.system.files import absolute_path
 from jaxlab.system.logs import Sink, get_logger
 
 logger = get_logger(__name__)
-_PROBE_STEP = 10**9
-"""A step whose folder has a name as long as that of any real one."""
 
 
 class AllCorruptError(CheckpointError):
@@ -209,7 +206,9 @@ def open_checkpoints(
     folder = as_path(folder)
     root = absolute_path(folder) if isinstance(folder, Path) else folder
     if not read_only:
-        broadcast_from_process_0(functools.partial(_prepare_folder, folder, root))
+        broadcast_from_process_0(
+            functools.partial(preflight.prepare_folder, folder, root)
+        )
     keep = RetentionPolicy(keep_last, keep_best, every=keep_every)
     manager = Checkpoints(folder, root, read_only, keep, orbax_layout=orbax_layout)
     _reload(manager)
@@ -901,39 +900,6 @@ def _has_quarantined(manager: Checkpoints) -> bool:
     with layout.report_unreachable(manager.folder):
         folder = manager.root / layout.QUARANTINE
         return bool(layout.list_names(folder) and layout.list_files(folder))
-
-
-def _prepare_folder(folder: AnyPath, root: AnyPath) -> None:
-    try:
-        folder.mkdir(parents=True, exist_ok=True)
-        if isinstance(folder, Path) and not os.access(folder, os.W_OK | os.X_OK):
-            raise PermissionError(errno.EACCES, os.strerror(errno.EACCES))
-        if layout.is_local(root):
-            _write_probe(root)
-    except OSError as error:
-        raise UserError(
-            f"cannot write the checkpoint folder {folder}: {error.strerror or error}"
-        ) from error
-
-
-def _write_probe(root: Path) -> None:
-    """Writes an array as a save does, since TensorStore rejects some valid paths."""
-    staged = layout.staging_folder(root, str(_PROBE_STEP), layout.make_token())
-    database = staged / layout.STATE / "ocdbt.process_0"
-    block = chunks.Block("probe", (1,), ((0, 1),), np.zeros(1, np.uint8))
-    try:
-        str(root).encode()
-        chunks.write_blocks([block], database, upload=False)
-    except UnicodeEncodeError:
-        raise OSError("its path is not UTF-8; choose another") from None
-    except (OSError, ValueError) as error:
-        # TensorStore ends with the cause, and then appends its details in brackets.
-        text = re.split(r" \[\w+(?: locations)?=", str(error))[0]
-        cause = text.replace(str(staged), "...").rpartition('": ')[2]
-        raise OSError(f"TensorStore fails there ({cause}); choose another") from error
-    finally:
-        with contextlib.suppress(OSError):  # it may not have been created
-            remove_tree(staged)
 
 
 def check_free_space(manager: Checkpoints, state: Any) -> None:
