@@ -12,7 +12,7 @@ import jax
 from jax.extend.core import DropVar
 from jax.sharding import AxisType, NamedSharding
 
-from jaxlab.overlap import _compat
+from jaxlab.overlap import _compat, structure
 from jaxlab.overlap._compat import Atom, Jaxpr, JaxprEqn, Literal, ShapedArray, Var
 from jaxlab.overlap.collective_matmul.permute import RING_NAME
 
@@ -115,14 +115,29 @@ def _merge_repeated(jaxpr: Jaxpr) -> Jaxpr:
         operands = list(map(read, eqn.invars))
         if eqn.primitive.name in _MERGED and not isinstance(operands[0], Literal):
             (result,) = eqn.outvars
-            key = eqn.primitive, eqn.ctx, *operands, *eqn.params.items()
-            if key in first_results:
-                replacements[result] = first_results[key]
+            key = eqn.primitive, eqn.ctx, *operands, *_describe_params(eqn)
+            first = first_results.get(key)
+            if first is None:
+                if not isinstance(result, DropVar):
+                    first_results[key] = result
+            elif first.aval == result.aval:
+                replacements[result] = first
                 continue
-            if not isinstance(result, DropVar):
-                first_results[key] = result
+            elif eqn.primitive.name == "reshard":
+                operands = [first]  # the types differ only in axes of size one
         eqns.append(eqn.replace(invars=operands))
     return jaxpr.replace(eqns=eqns, outvars=list(map(read, jaxpr.outvars)))
+
+
+def _describe_params(eqn: JaxprEqn) -> list[Hashable]:
+    """Returns the parameters of an equation with one result, shardings normalized."""
+    ndim = eqn.outvars[0].aval.ndim
+    params: list[Hashable] = []
+    for name, value in eqn.params.items():
+        if isinstance(value, NamedSharding):
+            value = structure.normalize_sharding(value, ndim)
+        params.append((name, value))
+    return params
 
 
 def map_bodies(eqn: JaxprEqn, fn: Callable[[str, Jaxpr], Jaxpr]) -> JaxprEqn:

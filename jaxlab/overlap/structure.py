@@ -1,8 +1,10 @@
-"""Hashable descriptions of equations, by which identical layers are traced once."""
+"""Hashable descriptions of equations and shardings, by which equal ones are found."""
 
+import functools
 from collections.abc import Hashable, Iterable, Sequence
 
 import numpy as np
+from jax.sharding import NamedSharding, PartitionSpec
 
 from jaxlab.overlap._compat import Atom, JaxprEqn, Literal, Var
 
@@ -31,3 +33,20 @@ def describe_eqns(
         for v in eqn.outvars:
             numbers[v] = len(numbers)
     return tuple(key), numbers
+
+
+@functools.lru_cache(1024)
+def normalize_sharding(sharding: NamedSharding, ndim: int) -> NamedSharding:
+    """Returns the one spelling that all equal shardings on a mesh have in common.
+
+    It has an entry for each of the `ndim` dimensions, and names no axis of size one.
+    """
+    sizes = sharding.mesh.shape
+    entries: list[object] = [None] * ndim
+    for dim, entry in enumerate(sharding.spec.partitions[:ndim]):
+        if entry is None or entry is PartitionSpec.UNCONSTRAINED:
+            entries[dim] = entry
+            continue
+        axes = entry if isinstance(entry, tuple) else (entry,)
+        entries[dim] = tuple(axis for axis in axes if sizes[axis] > 1) or None
+    return sharding.update(spec=sharding.spec.update(partitions=entries))

@@ -23,6 +23,7 @@ from jaxlab.overlap import (
     inlining,
     interpreter,
     jitted_call,
+    structure,
 )
 from jaxlab.overlap._compat import Atom, Jaxpr, JaxprEqn
 from jaxlab.overlap.analysis.matmul_flops import independent_flops
@@ -418,7 +419,7 @@ class _Runner:
         return lambda leaves: rebuild(program(*consts, *leaves, *literals))
 
     def _find_program(self, call: jitted_call.JittedCall) -> Callable[..., list[Any]]:
-        shardings = [partitioner.concrete_sharding(x) for x in call.inputs]
+        shardings = [_read_normal_sharding(x) for x in call.inputs]
         key = call.key, *shardings
         if key in self.programs:
             return self.programs[key]
@@ -466,6 +467,14 @@ class _Runner:
         if reason and _compat.has_matmul(jaxpr) and _may_communicate(jaxpr, shardings):
             self.report_unchanged(reason)
         return outputs
+
+
+def _read_normal_sharding(array: Any) -> NamedSharding | None:
+    """Returns an array's `NamedSharding`, normalized: a step's results respell it."""
+    sharding = partitioner.concrete_sharding(array)
+    if sharding is None:
+        return None
+    return structure.normalize_sharding(sharding, array.ndim)
 
 
 def _may_communicate(jaxpr: Jaxpr, shardings: Sequence[NamedSharding | None]) -> bool:

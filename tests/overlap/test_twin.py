@@ -17,6 +17,8 @@ import pytest
 from flax import nnx
 from jax import lax
 from jax.experimental.layout import Format, Layout
+from jax.sharding import AxisType
+from jax.sharding import PartitionSpec as P
 
 from jaxlab.overlap import (
     OverlapSkipped,
@@ -29,7 +31,7 @@ from jaxlab.overlap import (
     tune,
 )
 from jaxlab.overlap.collective_matmul import permute
-from tests.overlap.support.checks import RING, with_rings
+from tests.overlap.support.checks import RING, assert_same, with_rings
 from tests.overlap.support.networks import Network, draw_network
 from tests.overlap.tuning.planted import plant_times
 from tests.support.cases import campaign, campaign_except, slow_after
@@ -130,9 +132,12 @@ def record_compilations():
 
 def train(step, state, case, powers):
     """Returns all that a caller can observe of each call, and which calls compiled."""
-    x = case.network.make_arguments()[1]
+    network = case.network
     observations, compilations = [], []
     for i, power in enumerate(powers):
+        if network.spelling is not None:  # each batch has another
+            network = network._replace(spelling=network.spelling + 1)
+        x = network.make_arguments()[1]
         args = x, case.number(i + 1), case.static(power)
         before = jax.tree.leaves(state)
         with record_compilations() as names:
@@ -184,7 +189,7 @@ CASES = {
     "offloaded": Case(
         static=np.int64, memory_kind="pinned_host", has_options=True, has_gradient=False
     ),
-    "donated": Case(donates=True, number=int),
+    "donated": Case(Network(spelling=0), donates=True, number=int),
     "nnx": Case(is_nnx=True, donates=True, memory_kind="device", has_gradient=False),
 }
 
@@ -298,6 +303,35 @@ def test_layers_that_each_prepare_one_input_share_its_ring():
     assert len(explain(step, *args, policy=RING, log=lambda text: None).rewritten) == 1
 
 
+@pytest.mark.parametrize("axis_type", [AxisType.Auto, AxisType.Explicit])
+def test_equal_shardings_share_one_ring(axis_type):
+    mesh = jax.make_mesh((1, 4), ("unit", "tensor"), (axis_type,) * 2)
+    is_explicit = axis_type == AxisType.Explicit
+    annotate = jax.reshard if is_explicit else lax.with_sharding_constraint
+
+    def layers(x, w):
+        return annotate(x, P()) @ w, annotate(x, P("unit", None)) @ (2 * w)
+
+    specs = P(("unit", "tensor")), P("unit", "tensor")
+    step = jax.jit(layers, in_shardings=specs)
+    with jax.set_mesh(mesh):
+        args = [jax.device_put(np.eye(8, dtype="f4"), spec) for spec in specs]
+        sites = explain(step, *args, policy=RING, log=lambda text: None).sites
+        assert_same(with_rings(step)(*args), step(*args))
+    assert [site.form for site in sites] == ["ring"]
+
+
+def test_equal_shardings_compile_once():
+    overlapped = with_rings(jax.jit(project))
+    x, w = make_projection_args()
+    overlapped(x, w)
+    for spec in (None, "tensor", None), (None, ("data", "tensor")):  # data has size 1
+        respelled = jax.device_put(x, MLP.on(*spec))
+        with record_compilations() as names:
+            overlapped(respelled, w)
+        assert not names
+
+
 def test_ring_sends_the_dtype_that_is_gathered():
     @jax.jit
     def step(x, w):
@@ -351,7 +385,10 @@ def test_program_that_holds_more_than_xla_is_reported():
 
 
 def check_costs(network, inside):
-    """Compares the programs for a gradient under `jit`, where nothing would warn."""
+    """Compares the programs for a gradient under `jit`, where nothing would warn.
+
+    Returns the bytes that the rings send.
+    """
     args = network.describe_arguments()
     shardings = jax.tree.map(lambda x: x.sharding, args)
     jit = functools.partial(jax.jit, in_shardings=shardings)
@@ -367,6 +404,7 @@ def check_costs(network, inside):
     assert schedule_report(ours).sent_bytes <= schedule_report(baseline).sent_bytes
     sizes = [x.memory_analysis().output_size_in_bytes for x in (ours, baseline)]
     assert sizes[0] <= sizes[1]
+    return schedule_report(ours).sent_bytes
 
 
 def test_results_are_sharded_as_by_xla():
@@ -404,7 +442,10 @@ def test_gradient_under_jit_sends_no_more_than_xla(network, inside):
 @pytest.mark.seeds(0, 2, 12, 13, 18, 24, 26)
 def test_random_gradient_under_jit_sends_no_more_than_xla(seed):
     """CI runs `test_gradient_under_jit_sends_no_more_than_xla`."""
-    check_costs(draw_network(seed), inside=seed % 2)
+    network = draw_network(seed)
+    sent = check_costs(network, inside=seed % 2)
+    if network.spelling is not None:
+        assert sent == check_costs(network._replace(spelling=None), inside=seed % 2)
 
 
 def compare_tuned(case, rings, monkeypatch, tmp_path):

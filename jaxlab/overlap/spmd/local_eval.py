@@ -141,12 +141,11 @@ class Region:
         current = [propagation.lookup(a, self.shardings) for a in eqn.invars]
         plan = propagation.partition_eqn(eqn, rule, current, target, self.sizes)
         results = self._bind(eqn, list(map(self._read, eqn.invars, plan.ins)), plan)
-        partial_axes = tuple(a for a in plan.unreduced if self.sizes[a] > 1)
-        if partial_axes and rule.reduction == "psum":
-            return [LocalShard(results[0], plan.outs[0], partial_axes, eqn)]
-        if partial_axes:
+        if plan.unreduced and rule.reduction == "psum":
+            return [LocalShard(results[0], plan.outs[0], plan.unreduced, eqn)]
+        if plan.unreduced:
             collective = getattr(lax, rule.reduction)
-            results[0] = collective(results[0], as_axis_name(partial_axes))
+            results[0] = collective(results[0], as_axis_name(plan.unreduced))
         return list(map(LocalShard, results, plan.outs))
 
     def _deferred_axes(self, eqn: JaxprEqn) -> tuple[str, ...]:

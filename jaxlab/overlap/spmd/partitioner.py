@@ -398,14 +398,17 @@ def _find_boundary(
 
 
 def _run_region(region: Region, *arrays: Any) -> list[Any]:
-    """Runs a region on arrays whose types may have `reduced` axes."""
+    """Runs a region on arrays whose types may name `reduced` or size-one axes."""
 
     def retype(x: Any, sharding: NamedSharding) -> Any:
-        differs = jax.typeof(x).sharding.spec.reduced != sharding.spec.reduced
+        differs = jax.typeof(x).sharding.spec != sharding.spec
         return jax.sharding.reshard(x, sharding) if differs else x
 
-    pairs = zip(arrays, region.inputs, strict=True)
-    ys = region.run(*(retype(x, _strip_reductions(v.aval.sharding)) for x, v in pairs))
+    inputs = []
+    for x, v in zip(arrays, region.inputs, strict=True):
+        sharding = _strip_reductions(v.aval.sharding)
+        inputs.append(retype(x, structure.normalize_sharding(sharding, v.aval.ndim)))
+    ys = region.run(*inputs)
     outputs = []
     for y, v in zip(ys, region.outputs, strict=True):
         # A region does not track variance over the axes of an enclosing `shard_map`.

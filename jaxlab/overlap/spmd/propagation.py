@@ -13,12 +13,12 @@ from typing import Any, NamedTuple
 import jax
 from jax.sharding import AbstractMesh, NamedSharding, PartitionSpec
 
-from jaxlab.overlap import _compat
+from jaxlab.overlap import _compat, structure
 from jaxlab.overlap._compat import Atom, Jaxpr, JaxprEqn, Literal
 from jaxlab.overlap.spmd import sharding_rules
 
 DimAxes = tuple[tuple[str, ...], ...]
-"""A sharding: the mesh axes of each dimension, major first."""
+"""A sharding: the mesh axes of each dimension, major first. No axis has size one."""
 Shardings = dict[Atom, DimAxes]
 PartialShardings = Mapping[Atom, DimAxes | None]
 LINEAR = tuple("add add_any neg reduce_sum reshape squeeze sub transpose".split())
@@ -56,7 +56,7 @@ def from_named_sharding(
     """Converts a fully specified `NamedSharding` on this mesh; else returns None."""
     if not isinstance(sharding, NamedSharding):
         return None
-    entries = [*sharding.spec, *[None] * (len(shape) - len(sharding.spec))]
+    entries = list(structure.normalize_sharding(sharding, len(shape)).spec)
     if PartitionSpec.UNCONSTRAINED in entries or set(sharding.mesh.shape) - {*sizes}:
         return None
     dim_axes = []

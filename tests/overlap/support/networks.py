@@ -13,6 +13,18 @@ from jax.sharding import PartitionSpec as P
 HEADS = 4
 
 
+def respell(spec, rng):
+    """Returns an equal spec, for an array that has at least two dimensions."""
+    entries = [(axis,) if axis else () for axis in spec]
+    entries += [()] * (2 - len(entries))
+    if rng.random() < 0.8:
+        dim = rng.randrange(len(entries))
+        entries[dim] = rng.choice([("unit", *entries[dim]), (*entries[dim], "unit")])
+    if not entries[-1] and rng.random() < 0.5:
+        entries.pop()
+    return [axes or None for axes in entries]
+
+
 class Network(NamedTuple):
     """Residual blocks on automatic axes; the defaults are the MLP of the guide."""
 
@@ -30,13 +42,20 @@ class Network(NamedTuple):
     layers: str = "one"
     repeats_gather: bool = False
     """Whether each projection gathers the input for itself, as library layers do."""
+    spelling: int | None = None
+    """A seed for other spellings of the same shardings, with an axis of size one."""
 
     @property
     def mesh(self):
         devices = np.array(jax.devices()[: self.data * 4]).reshape(self.data, 4)
-        return Mesh(devices, ("data", "tensor"))
+        if self.spelling is None:
+            return Mesh(devices, ("data", "tensor"))
+        return Mesh(devices[:, None], ("data", "unit", "tensor"))
 
-    def on(self, *spec):
+    def on(self, *spec, use=""):
+        """Returns a sharding; each `use` of a spec may have a spelling of its own."""
+        if self.spelling is not None:
+            spec = respell(spec, random.Random(f"{self.spelling} {spec} {use}"))
         return NamedSharding(self.mesh, P(*spec))
 
     @property
@@ -74,15 +93,15 @@ class Network(NamedTuple):
         if self.residual:
             y = x * lax.rsqrt(jnp.mean(x * x, -1, keepdims=True) + 1e-3)
 
-        def gather():
+        def gather(name):
             if not self.gathers_input:
                 return y
-            return lax.with_sharding_constraint(y, self.on("data"))
+            return lax.with_sharding_constraint(y, self.on("data", use=name))
 
-        shared = gather()
+        shared = gather("shared")
 
         def project(name):
-            return (gather() if self.repeats_gather else shared) @ w[name]
+            return (gather(name) if self.repeats_gather else shared) @ w[name]
 
         if self.block == "attention":
             q, k, v = (project(n).reshape(*x.shape[:2], HEADS, -1) for n in "qkv")
@@ -126,4 +145,5 @@ def draw_network(seed):
         residual=rng.random() < 0.6,
         layers=rng.choice(["one", "unrolled", "scanned", "rematerialized"]),
         repeats_gather=rng.random() < 0.5,
+        spelling=rng.choice([None, seed, seed]),
     )
