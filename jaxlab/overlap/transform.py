@@ -85,6 +85,7 @@ def overlap(
             every other collective that it leaves alone at level INFO.
 
     Raises:
+        TypeError: if `policy` is not a `Policy`.
         ValueError: with `on_skip="error"`, giving the source line and the reason.
 
     Examples:
@@ -101,10 +102,10 @@ def overlap(
     """
     if on_skip not in ("warn", "error", "ignore"):
         raise ValueError(f'on_skip is {on_skip!r}: use "warn", "error" or "ignore"')
+    policy = _resolve_policy(policy)
     if site := _check_internals():
         _report(f"overlap left {_get_name(fn)} unchanged: {site.reason}", on_skip)
         return fn
-    policy = policy or Policy()
 
     # A replicated step knows its arguments' shardings, and keeps them as they are.
     if transform_program := getattr(type(fn), "transform_program", None):
@@ -142,6 +143,19 @@ def overlap(
         _report(text, on_skip)
 
     return _transform(fn, policy, report_skip, report_unchanged, report_cost)
+
+
+def _resolve_policy(policy: object) -> Policy:
+    """Returns the policy or its default, and raises TypeError for anything else."""
+    if not policy:
+        return Policy()
+    if isinstance(policy, Policy):
+        return policy
+    mode = policy if isinstance(policy, str) else "ring"
+    raise TypeError(
+        f"policy is {policy!r}, but must be a jaxlab.overlap.Policy: pass "
+        f'policy=Policy(mode="{mode}")'
+    )
 
 
 def _report(text: str, on_skip: str) -> None:
@@ -196,7 +210,7 @@ def explain(
         >>> [(site.form, site.what.split()[0]) for site in report.sites]
         [('ring', 'all-reduce'), ('plain', 'all-gather')]
     """
-    policy = policy or Policy()
+    policy = _resolve_policy(policy)
     planned, traced, options = _trace_plan(fn, args, kwargs, policy)
     try:
         text = _compile(traced, (args, kwargs), options).as_text() or ""

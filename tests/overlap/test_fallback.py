@@ -1,6 +1,7 @@
 """Tests that `overlap` neither crashes nor does nothing in silence."""
 
 import functools
+import inspect
 
 import jax
 import jax.numpy as jnp
@@ -108,6 +109,13 @@ def test_unknown_on_skip_raises():
     """The TypeError is from the tests' check of annotations."""
     with pytest.raises((ValueError, TypeError), match="on_skip"):
         overlap(mlp, on_skip="raise")
+
+
+@pytest.mark.parametrize("transform", [overlap, explain])
+def test_mode_in_place_of_a_policy_raises_with_the_remedy(transform):
+    unchecked = inspect.unwrap(transform)  # without the tests' check of annotations
+    with pytest.raises(TypeError, match=r'pass policy=Policy\(mode="ring"\)'):
+        unchecked(mlp, policy="ring")
 
 
 @pytest.mark.slow
