@@ -40,6 +40,8 @@ class Options:
     """interleaved rounds"""
     calls: int = 10
     """calls of each side in a round"""
+    equinox: bool = False
+    """also time Equinox's filter_jit, which needs the extra `peers`"""
 
 
 class Model(nnx.Module):
@@ -126,7 +128,15 @@ def main(arguments: list[str]) -> None:
             lambda: Model(make_weights(options.arrays)),
             options,
         )
-    print_report(results, "flax")
+        if options.equinox:
+            import equinox as eqx
+
+            results["eqx.filter_jit"] = measure(
+                eqx.filter_jit(update_tree),
+                lambda: make_weights(options.arrays),
+                options,
+            )
+    print_report(results, "flax", "equinox")
 
 
 if __name__ == "__main__":

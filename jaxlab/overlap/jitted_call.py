@@ -18,6 +18,9 @@ from jaxlab.overlap.analysis.schedule import schedule_report
 
 TOLERANCE = 0.02
 """The fraction by which a program may exceed XLA's, as by one more scalar sum."""
+UNOPTIMIZED = {"xla_backend_optimization_level": 0}
+"""Options for a CPU program that is only read. They leave its HLO and its buffers as
+they are, and save the time that LLVM takes to optimize its kernels."""
 
 
 class JittedCall(NamedTuple):
@@ -90,7 +93,10 @@ class Program(NamedTuple):
 
 
 def compile_call(
-    call: JittedCall, rewrite: Callable[..., list[Any]], options: dict[str, Any]
+    call: JittedCall,
+    rewrite: Callable[..., list[Any]],
+    options: dict[str, Any],
+    reference_options: dict[str, Any] | None,
 ) -> Program:
     """Jits the rewritten call, or the original call if the rewrite adds no ring.
 
@@ -99,6 +105,8 @@ def compile_call(
         rewrite: evaluates its jaxpr with rings, given the list of the results'
             shardings and then the inputs.
         options: the jit's compiler options.
+        reference_options: further options for XLA's own program while it is only
+            read. If it has to run after all, it is compiled again without them.
     """
     specified = find_out_shardings(call)
     # JAX lets XLA reuse donated arguments freely only while a result is unspecified.
@@ -117,7 +125,7 @@ def compile_call(
         )
 
     program = jit(call.jaxpr, [], specified)
-    reference = program.lower(*call.inputs).compile()
+    reference = program.lower(*call.inputs).compile(reference_options)
     shardings = reference.output_shardings[0]
     rewritten, consts = _compat.trace(lambda *xs: rewrite(shardings, *xs), call.inputs)
     compiled = reference

@@ -445,7 +445,13 @@ class _Runner:
 
         runner = dataclasses.replace(self, record=record)
         rewrite = functools.partial(runner._evaluate, call.jaxpr, shardings, False)
-        program = jitted_call.compile_call(call, rewrite, self.compiler_options)
+        reference_options = None
+        is_cpu = jax.default_backend() == "cpu"
+        if is_cpu and _will_have_rings(call, shardings, self.policy):
+            reference_options = jitted_call.UNOPTIMIZED
+        program = jitted_call.compile_call(
+            call, rewrite, self.compiler_options, reference_options
+        )
         if program.excess:
             self.report_cost(program.excess)
         # A program without rings has been reported as unchanged.
@@ -489,6 +495,25 @@ def _read_normal_sharding(array: Any) -> NamedSharding | None:
     if sharding is None:
         return None
     return structure.normalize_sharding(sharding, array.ndim)
+
+
+def _will_have_rings(
+    call: jitted_call.JittedCall,
+    shardings: Sequence[NamedSharding | None],
+    policy: Policy,
+) -> bool:
+    """Predicts whether a forced mode adds rings, before XLA has sharded the results."""
+    if policy.mode not in OVERLAPPED_FORMS:
+        return False
+    sites: list[Site] = []
+    context = Context(policy, sites.append, {})
+    unknown = [None] * len(call.jaxpr.outvars)
+
+    def rewrite(*inputs: Any) -> list[Any]:
+        return _run(call.jaxpr, list(inputs), shardings, unknown, context)
+
+    _compat.trace(rewrite, call.inputs)
+    return any(site.form in OVERLAPPED_FORMS for site in sites)
 
 
 def _may_communicate(jaxpr: Jaxpr, shardings: Sequence[NamedSharding | None]) -> bool:

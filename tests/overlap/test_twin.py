@@ -22,6 +22,7 @@ from jax.sharding import PartitionSpec as P
 
 from jaxlab.overlap import (
     OverlapSkipped,
+    Policy,
     _compat,
     collective_matmul,
     explain,
@@ -277,13 +278,26 @@ def test_options_that_jax_does_not_reveal_are_reported(monkeypatch):
         tune(jax.jit(jnp.sum, static_argnums=1), x, 0)
 
 
-def test_step_without_rings_compiles_once_and_keeps_its_layout():
+@pytest.mark.parametrize("policy", [None, Policy("ring", min_bytes=2**30)])
+def test_step_without_rings_compiles_once_and_keeps_its_layout(policy):
     transposed = Format(Layout((2, 1, 0)), MLP.on())
     step = jax.jit(project, out_shardings=transposed, compiler_options=OPTIONS)
     args = make_projection_args()
     with record_compilations() as names:
-        y = overlap(step, on_skip="ignore")(*args)
+        y = overlap(step, policy=policy, on_skip="ignore")(*args)
     assert len(names) == 1 and y.format == step(*args).format
+
+
+def test_only_the_program_that_never_runs_is_unoptimized(monkeypatch):
+    calls, compile_lowered = [], jax.stages.Lowered.compile
+
+    def record(lowered, options=None):
+        calls.append(("collective_permute" in lowered.as_text(), options))
+        return compile_lowered(lowered, options)
+
+    monkeypatch.setattr(jax.stages.Lowered, "compile", record)
+    with_rings(jax.jit(project))(*make_projection_args())
+    assert calls == [(False, jitted_call.UNOPTIMIZED), (True, None)]
 
 
 def test_function_that_is_not_jitted_is_reported_once(caplog):
