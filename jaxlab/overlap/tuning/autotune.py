@@ -22,6 +22,7 @@ from jaxlab.overlap.tuning.trial import Workload
 from jaxlab.overlap.tuning.xla_options import (
     COPY_ENGINES,
     WINDOWED_EINSUM,
+    list_symmetric_modes,
     maxtext_options,
     merge_options,
 )
@@ -61,7 +62,8 @@ def tune(
             they stay valid. Zero weights or a zero learning rate hide wrong gradients.
         candidates: by name, each a `Policy` for `overlap`, a dict of XLA options, a
             pair of both, or a function of your own. None: rings, MaxText's options on
-            GPU and TPU, and XLA's windowed einsum and the copy engines on GPU.
+            GPU and TPU, and on GPU also the copy engines, XLA's windowed einsum and
+            its symmetric-memory modes.
         seconds: the time budget. Compilation and seven rounds of timing always finish.
         select: returns the outputs to compare, to omit those that rounding may change
             abruptly, such as an argmax; None: all.
@@ -211,6 +213,8 @@ def list_candidates(
         candidates["maxtext"] = merge_options(options, own or {})
     if device.platform == "gpu":
         candidates["windowed-einsum"] = merge_options(WINDOWED_EINSUM, own or {})
+        for name, options in list_symmetric_modes().items():
+            candidates[name] = merge_options(options, own or {})
     chunks = 2 if device.platform == "tpu" else 1  # see matmul_reduce_scatter
     saved = Policy("ring", chunks, save_gathered=True)
     candidates["ring"] = Policy("ring", chunks)

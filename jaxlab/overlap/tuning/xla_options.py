@@ -63,6 +63,14 @@ WINDOWED_EINSUM = {
 }
 """Makes XLA's partitioner emit its own collective matmuls, for any size (NVIDIA's
 JAX-Toolbox, GPU_performance.md). It fails on some programs, which `tune` reports."""
+SYMMETRIC_MEMORY: dict[str, dict[str, Any]] = {
+    "symmetric-buffers": {"xla_gpu_experimental_enable_nccl_symmetric_buffers": True},
+    "symmetric-gather": {"xla_gpu_all_gather_mode": "COLLECTIVES_SYMMETRIC_MEMORY"},
+}
+"""XLA's own collectives on memory that all GPUs of a group can address, by candidate.
+The first registers their buffers with NCCL as symmetric. With the second, an all-gather
+writes into its peers' buffers, if one process has all of its devices
+(xla/backends/gpu/runtime/all_gather_thunk.cc)."""
 _PASSES = "xla_disable_hlo_passes"
 
 
@@ -77,6 +85,11 @@ def maxtext_options(platform: str, device_kind: str = "") -> dict[str, Any]:
         options = MAXTEXT["tpu:v5p" if is_v5p else "tpu"]
     given = {flag.lstrip("-").partition("=")[0] for flag in read_flags()}
     return {name: value for name, value in options.items() if name not in given}
+
+
+def list_symmetric_modes() -> dict[str, dict[str, Any]]:
+    """Returns the entries of `SYMMETRIC_MEMORY` that the installed XLA accepts."""
+    return {name: x for name, x in SYMMETRIC_MEMORY.items() if _is_known(x)}
 
 
 def merge_options(defaults: dict[str, Any], own: dict[str, Any]) -> dict[str, Any]:

@@ -18,7 +18,12 @@ from jaxlab.errors import UserError
 from jaxlab.overlap import Policy, aot_compile, compiler_options, target_mesh, tune
 from jaxlab.overlap.tuning import autotune, comparison, result, search, trial
 from jaxlab.overlap.tuning._compat import get_compiler_options
-from jaxlab.overlap.tuning.xla_options import COPY_ENGINES, MAXTEXT, maxtext_options
+from jaxlab.overlap.tuning.xla_options import (
+    COPY_ENGINES,
+    MAXTEXT,
+    SYMMETRIC_MEMORY,
+    maxtext_options,
+)
 from tests.overlap.tuning.planted import plant_times
 from tests.support.cases import campaign_except
 
@@ -309,6 +314,14 @@ def test_windowed_einsum_is_a_candidate_on_gpus():
     text = aot_compile(layer, (x, w), "cuda:h100:4", options=options).as_text()
     # The plugin of jax 0.10 accepts the options, but keeps its all-gather.
     assert "collective-permute" in text or jax.__version_info__ < (0, 12)
+
+
+def test_symmetric_memory_is_a_candidate_where_xla_has_its_options(monkeypatch):
+    names = {"symmetric-buffers", "symmetric-gather"}
+    assert names.isdisjoint(autotune.list_candidates(jax.devices()[0]))
+    monkeypatch.setitem(SYMMETRIC_MEMORY, "absent", {"xla_no_such_option": True})
+    gpu = types.SimpleNamespace(platform="gpu", device_kind="")
+    assert autotune.list_candidates(gpu).keys() & SYMMETRIC_MEMORY.keys() == names
 
 
 def test_default_candidates_yield_to_the_users_options_and_flags(monkeypatch):
