@@ -397,7 +397,9 @@ class _Runner:
         shardings = [partitioner.concrete_sharding(x) for x in inputs]
         is_traced = any(isinstance(x, Tracer) for x in inputs)
         unknown = [None] * len(jaxpr.outvars)
-        outputs = self._evaluate(jaxpr, shardings, is_traced, unknown, *inputs)
+        outputs = self._evaluate(
+            jaxpr, shardings, is_traced, unknown, *inputs, traces={}
+        )
         is_eager = not any(isinstance(x, Tracer) for x in (*inputs, *outputs))
         if is_eager and not self.has_reported_unjitted and _compat.has_matmul(jaxpr):
             self.has_reported_unjitted = True
@@ -444,10 +446,13 @@ class _Runner:
             self.record(site)
 
         runner = dataclasses.replace(self, record=record)
-        rewrite = functools.partial(runner._evaluate, call.jaxpr, shardings, False)
+        traces: dict[Hashable, Any] = {}  # the rewrite reuses those of the prediction
+        rewrite = functools.partial(
+            runner._evaluate, call.jaxpr, shardings, False, traces=traces
+        )
         reference_options = None
         is_cpu = jax.default_backend() == "cpu"
-        if is_cpu and _will_have_rings(call, shardings, self.policy):
+        if is_cpu and _will_have_rings(call, shardings, self.policy, traces):
             reference_options = jitted_call.UNOPTIMIZED
         program = jitted_call.compile_call(
             call, rewrite, self.compiler_options, reference_options
@@ -470,6 +475,7 @@ class _Runner:
         is_traced: bool,
         out_shardings: Sequence[object],
         *inputs: Any,
+        traces: dict[Hashable, Any],
     ) -> list[Any]:
         sites: list[Site] = []
 
@@ -481,7 +487,7 @@ class _Runner:
             self.record(site)
 
         manual = bool(jax.sharding.get_abstract_mesh().manual_axes)
-        context = Context(self.policy, collect, {}, manual)
+        context = Context(self.policy, collect, traces, manual)
         outputs = _run(jaxpr, list(inputs), shardings, out_shardings, context)
         reason = explain_unchanged(sites, self.policy)
         if reason and _compat.has_matmul(jaxpr) and _may_communicate(jaxpr, shardings):
@@ -501,12 +507,13 @@ def _will_have_rings(
     call: jitted_call.JittedCall,
     shardings: Sequence[NamedSharding | None],
     policy: Policy,
+    traces: dict[Hashable, Any],
 ) -> bool:
     """Predicts whether a forced mode adds rings, before XLA has sharded the results."""
     if policy.mode not in OVERLAPPED_FORMS:
         return False
     sites: list[Site] = []
-    context = Context(policy, sites.append, {})
+    context = Context(policy, sites.append, traces)
     unknown = [None] * len(call.jaxpr.outvars)
 
     def rewrite(*inputs: Any) -> list[Any]:
