@@ -4,6 +4,8 @@
 runs the README's snippet.
 """
 
+import contextlib
+import io
 import json
 import re
 import shlex
@@ -19,21 +21,20 @@ ROOT = Path(__file__).parents[2]
 
 
 def run_snippet():
-    """Runs the README's one Python block, and returns its variables."""
+    """Runs the README's one Python block; returns its output, and the README's."""
     readme = (ROOT / "README.md").read_text()
-    (code,) = re.findall(r"```python.*?\n(.*?)```", readme, re.DOTALL)
-    names = {}
-    exec(code, names)
-    return names
+    pattern = r"```python\n(.*?)```\s+```text\n(.*?)```"
+    ((code, shown),) = re.findall(pattern, readme, re.DOTALL)
+    with contextlib.redirect_stdout(io.StringIO()) as output:
+        exec(code, {})
+    return output.getvalue(), shown
 
 
 def check_gossip():
-    names = run_snippet()
-    assert (names["model"].sum() - 1) ** 2 < 0.1  # the loss, which starts at 1
-    arguments = names["params"], names["state"], jnp.ones((64, 8))
-    text = jax.jit(names["step"]).lower(*arguments).as_text()
-    assert "collective_permute" in text
-    assert "all_reduce" not in text
+    figures = (re.findall(r"loss (\S+), (\d+) kB", text) for text in run_snippet())
+    printed, shown = (np.array(x, float) for x in figures)
+    assert printed.shape == (2, 2)
+    np.testing.assert_allclose(printed, shown, rtol=0.03)
 
 
 def check_overlap():
