@@ -16,6 +16,31 @@ a replica's own noise is thus averaged away before it reaches them:
 
     theta = direct z + (1 - direct) EMA_momentum(z)
 
+At 2 bits, with the replicas stacked along the first axis, the whole method is below.
+`partners` has a row for each neighbor, which gives each replica's partner:
+
+    >>> import numpy as np
+    >>> from ml_dtypes import bfloat16
+    >>> def quantize(x):  # to the nearest of four levels, for up to 256 elements
+    ...     rms = np.sqrt(np.mean(x**2, axis=1, keepdims=True))
+    ...     spacing = rms.astype(bfloat16).astype(float) + 1e-30
+    ...     return spacing * np.clip(np.floor(x / spacing) + 0.5, -1.5, 1.5)
+    >>> def gossip(theta, updates, partners, momentum=0.8, direct=0.25):
+    ...     z = average = theta
+    ...     estimates = [theta for _ in partners]
+    ...     for step, u in enumerate(updates):
+    ...         row = step % len(partners)
+    ...         j = partners[row]
+    ...         s = quantize(z - estimates[row])  # the only message
+    ...         z = z + u + (s[j] - s) / 2
+    ...         estimates[row] = estimates[row] + (s + s[j]) / 2
+    ...         average = momentum * average + (1 - momentum) * z
+    ...     return direct * z + (1 - direct) * average
+    >>> updates = np.zeros((50, 2, 1))
+    >>> updates[0] = [[1.0], [3.0]]
+    >>> gossip(np.zeros((2, 1)), updates, partners=[[1, 0]]).round(2).tolist()
+    [[2.0], [2.0]]
+
 If the inner optimizer has a momentum already, `smoothing` raises `direct` to cancel it.
 
 With local steps, only every H-th step exchanges and advances the average. In the steps
@@ -37,7 +62,7 @@ This adaptation of CHOCO-SGD is ours; it is in neither the NoLoCo nor the DiLoCo
 """
 
 import math
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -53,54 +78,15 @@ from jaxlab.optim import (
 from jaxlab.optim.checks import check_shapes, is_absent
 from jaxlab.optim.compressed_exchange import GossipSettings
 from jaxlab.optim.compressed_step import gossip_step
+from jaxlab.optim.gossip_state import UNKNOWN, GossipState, TrackedGossipState
 from jaxlab.optim.outer_update import as_update, map_present, mask_params
 from jaxlab.optim.pairing import neighbor_table
 from jaxlab.optim.settings import check_count, check_static
 from jaxlab.optim.smoothing import Default
 from jaxlab.system import releases
 
-UNKNOWN = float("inf")
-"""Marks the expected parameters before the first step. NaN would stop `debug_nans`."""
 MAX_BFLOAT16_STEPS = 32
 """The local steps that bfloat16's eight bits can add up without dropping one."""
-
-
-class GossipState(NamedTuple):
-    """State of `compressed_gossip`; `count` must be identical on all replicas.
-
-    Under `jax.pmap`, a program can break that rule by rolling back one replica's state.
-    Partners compare the low 16 bits of their counts, and set `replica_std` to +inf if
-    they differ. They skip the exchange only if the counts select different neighbors.
-    With local steps, or with more than two replicas and no `fan_out`, they can hang
-    instead.
-    """
-
-    count: jax.Array
-    """int32[]: number of steps taken, which selects the partner."""
-    inner: optax.OptState
-    lag: optax.Updates
-    """The target minus the parameters."""
-    unsent: tuple[optax.Updates, ...]
-    """For each neighbor, the target minus the pair's estimate. It rotates in every
-    step: the first is for row `count` of the neighbor table, whatever `inner_steps` is.
-    """
-    replica_std: jax.Array
-    """float32[]: the parameters' standard deviation across replicas, as an RMS over
-    them, estimated from the distance to the last partner. +inf if that exchange was
-    refused for a non-finite or implausible message, or if the partner's `count`
-    differs; but NaN if the distance is NaN."""
-
-
-class TrackedGossipState(NamedTuple):
-    """The fields of `GossipState`, and what `track_params` adds to them."""
-
-    count: jax.Array
-    inner: optax.OptState
-    lag: optax.Updates
-    unsent: tuple[optax.Updates, ...]
-    replica_std: jax.Array
-    expected_params: optax.Params
-    """The parameters that the last update led to, or `UNKNOWN`."""
 
 
 def compressed_gossip(

@@ -1,7 +1,7 @@
 """Computes one step of `compressed_gossip`, whose module has the equations."""
 
 from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import jax
 import jax.numpy as jnp
@@ -10,18 +10,21 @@ import optax
 from jaxlab.optim import compressed_exchange, dtypes, gossip, inner_axes
 from jaxlab.optim.checks import is_absent
 from jaxlab.optim.compressed_exchange import GossipSettings
+from jaxlab.optim.gossip_state import GossipState, TrackedGossipState
 from jaxlab.optim.outer_update import map_present
 from jaxlab.optim.settings import OuterSettings, check_axis
 from jaxlab.optim.smoothing import Smoothing
+
+State = TypeVar("State", GossipState, TrackedGossipState)
 
 
 def gossip_step(
     settings: GossipSettings,
     params: optax.Params,
     updates: optax.Updates,
-    state: Any,
+    state: State,
     smoothings: Mapping[str, Smoothing] | None = None,
-) -> tuple[optax.Params, Any]:
+) -> tuple[optax.Params, State]:
     """Applies the inner optimizer's `updates` to the target, and exchanges if due.
 
     `smoothings` replaces the settings' `momentum` and `direct`, by an array's `keystr`.

@@ -16,8 +16,8 @@ import numpy as np
 import optax
 from jax.sharding import PartitionSpec
 
-from jaxlab.optim.compressed_gossip import GossipState, TrackedGossipState
 from jaxlab.optim.drift import DriftState, Variates
+from jaxlab.optim.gossip_state import GossipState, TrackedGossipState
 from jaxlab.optim.keys import derive_key, is_raw_key, is_typed_key
 from jaxlab.optim.noloco import NoLoCoState
 from jaxlab.optim.pairing import neighbor_table

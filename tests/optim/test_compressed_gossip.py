@@ -1,5 +1,7 @@
 """Compressed gossip against its float64 reference, and its guarantees."""
 
+import doctest
+import importlib
 import inspect
 
 import jax
@@ -38,6 +40,19 @@ def test_matches_the_reference(bits, replicas, overlap, inner_steps):
     )
     with jax.enable_x64(True):
         params, _ = apply_all(start, updates, state_dtype=jnp.float64, **settings)
+    np.testing.assert_allclose(params, expected, atol=1e-5)
+
+
+def test_matches_the_plain_code_of_its_docstring():
+    text = importlib.import_module("jaxlab.optim.compressed_gossip").__doc__
+    example = doctest.DocTestParser().get_doctest(text, {}, "gossip", None, 0)
+    assert not doctest.DocTestRunner().run(example, clear_globs=False).failed
+    plain = example.globs
+    start, updates = normal(256), normal(13, 4, 256)
+    expected = plain["gossip"](np.tile(start, (4, 1)), updates, neighbor_table(4))
+    settings = dict(bits=2, momentum=0.8, direct=0.25, state_dtype=jnp.float64)
+    with jax.enable_x64(True):
+        params, _ = apply_all(start, updates, **settings)
     np.testing.assert_allclose(params, expected, atol=1e-5)
 
 
