@@ -101,7 +101,8 @@ def main() -> None:
     urlpatterns.append(path("i18n/", include("django.conf.urls.i18n")))
     urlpatterns.append(path("", include(shop.urls[0])))
     server = basehttp.ThreadedWSGIServer(("127.0.0.1", 0), basehttp.WSGIRequestHandler)
-    server.set_app(CachedFiles(site))
+    application: Any = CachedFiles(site)
+    server.set_app(application)
     threading.Thread(target=server.serve_forever, daemon=True).start()
     url = f"http://127.0.0.1:{server.server_port}/dashboard/offers/"
     print(url, session, flush=True)
