@@ -1,9 +1,9 @@
 """Finds a run's stalled steps, and the series among them that recur with a period.
 
-Shape suffixes in names: t is the step, s the stall.
+Shape suffixes in names: t is the step, s the stall, and b the burst, which is a run of
+consecutive stalled steps.
 """
 
-import math
 from typing import NamedTuple
 
 import numpy as np
@@ -16,6 +16,7 @@ from jaxlab.health.detectors.step_times.history import (
 )
 from jaxlab.health.detectors.step_times.stalls import MIN_SERIES
 from jaxlab.health.detectors.step_times.times import StepTimes
+from jaxlab.health.offline.analysis import periods
 
 # A step's time over the usual one. The more evidence a period gives, the less it needs.
 SINGLE_RATIO = 2.0  # to be a stall on its own, as in the detectors
@@ -24,23 +25,8 @@ FAINT_RATIO = 1.25  # to continue a series that others have shown
 
 # These bound the cost of the search.
 MAX_SERIES = 3  # such as logging, evaluation and checkpoints
-SEARCHED = 2000  # stalls among which a period is searched for
-NEIGHBORS = 12  # consecutive stalls whose distances may be the period
-CANDIDATES = 8  # the most frequent of those distances, which are scored
 MAX_MULTIPLE = 16  # of the true period, which the best candidate may be
 
-# Two stalls are linked if they are one period apart, within a tolerance.
-JITTER = 0.1  # of the period, for stalls that follow the clock and not the step
-MAX_TOLERANCE = 0.25  # of the period; on both sides, that covers half of all steps
-MIN_SCORE = 4.3  # standard deviations above chance: 1 in 100,000, as many are tried
-MAX_CHANCE = 0.6  # of a random link, above which links show nothing
-LOW_CHANCE = 0.25  # the same, below which three exact links suffice: 1 in 64
-MIN_LINKED = 0.4  # of the stalls, since a few are always evenly spaced
-ENOUGH_LINKS = 6  # however many other stalls there are
-MIN_FILLED = 0.75  # of a period's slots; half the true period fills only half
-NEAR_BEST = 0.7  # of the best score, since a multiple of the period fits about as well
-SAME_PERIOD = 1.5  # ratio of two candidates: halfway from equal to double
-NOISY = 1.2  # stalls per slot, from which some cannot belong to the series
 _CHUNK = 2**16
 
 
@@ -58,6 +44,16 @@ class Stalls(NamedTuple):
     def bursts(self) -> int:
         """The number of stalls, of which each may last several steps."""
         return int(np.count_nonzero(np.diff(self.positions, prepend=-2) > 1))
+
+
+class _Search(NamedTuple):
+    """The period of the bursts that have lost at least `min_lost` seconds.
+
+    Searches compare by their fits, and then by `min_lost`.
+    """
+
+    fit: periods.Fit
+    min_lost: float
 
 
 def subtract_planned_work(times: StepTimes) -> np.ndarray:
@@ -104,14 +100,9 @@ def find_stalls(times: StepTimes, resolution: int) -> tuple[list[Stalls], Stalls
     is_free_t[:startup] = False
     series = []
     while len(series) < MAX_SERIES and len(free := at_s[is_free_t[at_s]]):
-        length = int(number_t[-1]) + 1
-        period, is_member = _find_series(
-            number_t[free], lost_t[free], length, resolution
-        )
-        # A stall in every row cannot be told from slower steps.
-        if not is_member.any() or period <= resolution:
+        stalls = _find_series(free, number_t, lost_t, resolution)
+        if stalls is None:
             break
-        stalls = Stalls(free[is_member], lost_t[free[is_member]], period)
         stalls = _complete_series(stalls, number_t, lost_t, is_free_t)
         series.append(stalls)
         is_free_t[stalls.positions] = False
@@ -152,132 +143,70 @@ def _complete_series(
         phase = np.bincount(numbers % period).argmax()
         grid = np.flatnonzero(number_t % period == phase)
         is_alike = is_free_t[grid] & (lost_t[grid] > np.median(stalls.lost) / 2)
-        if is_alike.mean() > MIN_FILLED:
+        if is_alike.mean() > periods.MIN_FILLED:
             at = grid[is_free_t[grid]]
             return Stalls(at, lost_t[at], period)
     return stalls
 
 
 def _find_series(
-    at_s: np.ndarray, lost_s: np.ndarray, length: int, resolution: int
-) -> tuple[int, np.ndarray]:
-    """Returns the clearest period, and a mask of the stalls that recur with it.
-
-    Random stalls are mostly shorter than recurring ones. So the search is repeated with
-    a minimum length for a stall, which doubles each time, and the best result is kept.
-    The period is 0 if none is found.
+    positions_s: np.ndarray, number_t: np.ndarray, lost_t: np.ndarray, resolution: int
+) -> Stalls | None:
+    """Returns the stalls that recur with the clearest period; None if none do.
 
     Args:
-        at_s: each stall's step number, ascending.
-        lost_s: each stall's seconds above the usual time.
-        length: the number of steps in the run.
+        positions_s: the indices of the stalls that are in no series yet, ascending.
+        number_t: each step's number; see `_number_steps`.
+        lost_t: each step's seconds above the usual time.
         resolution: the number of steps to which a stall's position is known.
     """
+    length = int(number_t[-1]) + 1
+    at_s = number_t[positions_s]
+    lost_s = lost_t[positions_s]
     starts_burst_s = np.diff(at_s, prepend=-2) > 1
     burst_s = np.cumsum(starts_burst_s) - 1
-    lost = np.bincount(burst_s, lost_s)
+    lost_b = np.bincount(burst_s, lost_s)
     # Noise may adjoin a stall, so a burst is where its longest step is.
-    order = np.lexsort((-lost_s, burst_s))
-    at = at_s[order[starts_burst_s]]
-    best = (MIN_SCORE, 0, 0, 0.0)
-    least = float(lost.min())
-    size = 0
-    while np.count_nonzero(lost >= least) >= MIN_SERIES:
-        admitted = at[lost >= least]
-        if len(admitted) != size:
-            size = len(admitted)
-            best = max(best, (*_search_period(admitted, length, resolution), least))
-        least *= 2
-    _, period, tolerance, least = best
-    is_member = np.zeros(len(at), bool)
-    if period:
-        admitted = np.flatnonzero(lost >= least)
-        is_member[admitted] = _find_members(at[admitted], period, tolerance, length)
-    return period, is_member[burst_s]
+    order_s = np.lexsort((-lost_s, burst_s))
+    at_b = at_s[order_s[starts_burst_s]]
+
+    best = _search_bursts(at_b, lost_b, length, resolution)
+    # A stall in every row cannot be told from slower steps.
+    if best is None or best.fit.period <= resolution:
+        return None
+    is_long_b = lost_b >= best.min_lost
+    is_member_b = np.zeros(len(at_b), bool)
+    is_member_b[is_long_b] = periods.find_members(at_b[is_long_b], best.fit, length)
+    members = positions_s[is_member_b[burst_s]]
+    if len(members) == 0:
+        return None
+    return Stalls(members, lost_t[members], best.fit.period)
 
 
-def _search_period(
-    at: np.ndarray, length: int, resolution: int
-) -> tuple[float, int, int]:
-    """Returns the score, length and tolerance of the best period; zeros if none."""
-    if len(at) > SEARCHED:
-        at = at[(len(at) - SEARCHED) // 2 :][:SEARCHED]
-        length = int(at[-1] - at[0])
-    distances = range(1, min(len(at), NEIGHBORS))
-    gaps = np.concatenate([at[k:] - at[:-k] for k in distances])
-    values, counts = np.unique(gaps, return_counts=True)
-    periods = set(values[np.argsort(-counts)[:CANDIDATES]].tolist())
-    periods |= {int(np.median(np.diff(at))), round(float(np.diff(at).mean()))}
-    results = []
-    for period in sorted(periods):
-        for tolerance in {0, resolution - 1, int(JITTER * period)}:
-            if tolerance > MAX_TOLERANCE * period:
-                continue
-            following = _find_following(at, period, tolerance)
-            linked = at[following >= 0]
-            chance = len(at) * max(2 * tolerance + 1, resolution) / length
-            if len(linked) < MIN_SERIES - 1 or chance > MAX_CHANCE:
-                continue
-            slots = int(np.ptp(linked)) / period + 1
-            score = _score_links(len(linked), len(at) - 1, chance)
-            if chance < LOW_CHANCE and np.all(np.diff(at) == period):
-                score = max(score, MIN_SCORE)  # a short log allows no higher one
-            if _has_enough_links(len(linked), len(at), slots, tolerance, resolution):
-                gap = round(float(np.mean(at[following[following >= 0]] - linked)))
-                results.append((score, gap, tolerance))
-    enough = NEAR_BEST * max(results, default=(0.0,))[0]
-    good = [result for result in results if result[0] >= enough > 0]
-    shortest = min((result[1] for result in good), default=0)
-    return max((x for x in good if x[1] < SAME_PERIOD * shortest), default=(0.0, 0, 0))
+def _search_bursts(
+    at_b: np.ndarray, lost_b: np.ndarray, length: int, resolution: int
+) -> _Search | None:
+    """Returns the search that finds the clearest period; None if none finds any.
 
-
-def _has_enough_links(
-    links: int, stalls: int, slots: float, tolerance: int, resolution: int
-) -> bool:
-    """Returns whether enough stalls follow each other by a period to form a series.
-
-    Args:
-        links: the number of stalls that have another stall one period later.
-        stalls: the number of all stalls.
-        slots: the number of links that an unbroken series would have, between the first
-            link and the last.
-        tolerance: the steps by which a distance may differ from the period.
-        resolution: the number of steps to which a stall's position is known.
+    Random stalls are mostly shorter than recurring ones. So the search is repeated with
+    a minimum length for a burst, which doubles each time.
     """
-    if tolerance > 2 * resolution:  # any stalls are roughly evenly spaced
-        return links >= MIN_FILLED * max(stalls, slots)
-    return links >= min(MIN_LINKED * stalls, ENOUGH_LINKS) and links > slots / 2
+    searches = []
+    for min_lost in _list_thresholds(lost_b):
+        fit = periods.find_period(at_b[lost_b >= min_lost], length, resolution)
+        if fit is not None:
+            searches.append(_Search(fit, min_lost))
+    return max(searches, default=None)
 
 
-def _score_links(hits: int, tries: int, chance: float) -> float:
-    """Returns the standard deviations by which a binomial count exceeds chance."""
-    rate = hits / tries
-    if rate <= chance:
-        return 0.0
-    divergence = rate * math.log(rate / chance)
-    if rate < 1:
-        divergence += (1 - rate) * math.log((1 - rate) / (1 - chance))
-    return math.sqrt(2 * tries * max(divergence, 0.0))
-
-
-def _find_following(at: np.ndarray, period: int, tolerance: int) -> np.ndarray:
-    """Returns the index of the stall one period after each; -1 if there is none."""
-    index = np.searchsorted(at, at + period - tolerance).clip(max=len(at) - 1)
-    return np.where(np.abs(at[index] - at - period) <= tolerance, index, -1)
-
-
-def _find_members(
-    at: np.ndarray, period: int, tolerance: int, length: int
-) -> np.ndarray:
-    """Returns a mask of the stalls that follow each other by a period."""
-    following = _find_following(at, period, tolerance)
-    has_next = following >= 0
-    has_previous = np.zeros(len(at), bool)
-    has_previous[following[has_next]] = True
-    if len(at) < NOISY * length / period:
-        return has_next | has_previous
-    # With this much noise, two stalls are often a period apart, but three are not.
-    is_middle = has_next & has_previous
-    is_member = is_middle | (has_next & is_middle[following])
-    is_member[following[is_middle]] = True
-    return is_member
+def _list_thresholds(lost_b: np.ndarray) -> list[float]:
+    """Returns doubling thresholds that keep ever fewer bursts, but enough of them."""
+    thresholds = []
+    threshold = float(lost_b.min())
+    previous_count = None
+    while (count := np.count_nonzero(lost_b >= threshold)) >= MIN_SERIES:
+        if count != previous_count:
+            thresholds.append(threshold)
+        previous_count = count
+        threshold *= 2
+    return thresholds
