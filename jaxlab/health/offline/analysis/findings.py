@@ -218,7 +218,9 @@ def _describe(anomaly: Anomaly, lost: float, times: StepTimes) -> Finding:
     assert times.loss is not None
     ongoing = not np.isfinite(times.loss[anomaly.end :]).any()
     finding = describe_anomaly(anomaly, (), ongoing)
-    message = finding.message + f" after {format_seconds(anomaly.lost)}" * ongoing
+    message = finding.message
+    if ongoing:
+        message += f" after {format_seconds(anomaly.lost)}"
     if anomaly.lost - lost >= MIN_SHARED * anomaly.lost > 0:
         message += f", of which {format_seconds(lost)} are in no other finding"
     return finding._replace(seconds_lost=lost, message=message)

@@ -178,10 +178,12 @@ def check_one_job(rows: Rows, ledger: Ledger) -> None:
     max_resumes = USUAL_RESTARTS + len(goes_back_r) / MIN_ROWS_PER_RESUME
     max_returns = USUAL_RESTARTS + len(goes_back_r) / MIN_ROWS_PER_LAUNCH
     if resumes > max_resumes or returns > max_returns:
-        option = ", or pass a --pattern that matches only those" * rows.source.is_text
+        remedy = "keep the rows of one"
+        if rows.source.is_text:
+            remedy += ", or pass a --pattern that matches only those"
         raise UserError(
             f"{ledger.name} goes back to an earlier step all the time, as if several "
-            f"jobs wrote into it; keep the rows of one{option}"
+            f"jobs wrote into it; {remedy}"
         )
 
 
