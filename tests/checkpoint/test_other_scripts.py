@@ -407,6 +407,16 @@ def test_step_0_may_be_saved_after_jaxlab_has_begun(tmp_path, prefix, step):
     assert checkpoints.restore_checkpoint(tmp_path, None, prefix=prefix)["step"] == step
 
 
+def test_only_flaxs_default_prefix_is_chosen_among_several(tmp_path):
+    save_with_flax(tmp_path, {"x": 5}, 5, use_orbax=False, prefix="best_")
+    save_with_flax(tmp_path, {"x": 9}, 9, use_orbax=False, prefix="last_")
+    with pytest.raises(CheckpointError, match="named best_STEP and last_STEP"):
+        checkpoint.resume(tmp_path, {"x": 0})
+    save_with_flax(tmp_path, {"x": 7}, 7, use_orbax=False)
+    state, step, _ = checkpoint.resume(tmp_path, {"x": 0})
+    assert (state, step) == ({"x": 7}, 7)
+
+
 def test_saving_the_device_axis_of_pmap_is_reported(tmp_path, caplog):
     state, _, save = checkpoint.resume(tmp_path, {"w": jnp.ones(3)})
     save(1, flax.jax_utils.replicate(state))

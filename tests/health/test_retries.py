@@ -60,6 +60,13 @@ def test_long_job_outlasts_an_outage(worked, outage):
     assert count_attempts(attempts) == 2 + outage // 20
 
 
+@pytest.mark.parametrize(("printed", "attempts"), [(0, 4), (1, 1 + 300 // 20)])
+def test_job_that_prints_only_step_0_waits_for_no_outage(printed, attempts):
+    first = Attempt(3000.0, None, (printed,), is_program_error=True)
+    later = first._replace(seconds=20.0)
+    assert count_attempts([first] + [later] * 99) == attempts
+
+
 def test_limit_of_zero_allows_no_retry():
     assert count_attempts([Attempt(1e6, 500)], limit=0) == 1
     assert count_attempts([Attempt(5.0, is_blind=True)], limit=0) == 1

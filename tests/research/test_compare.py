@@ -105,6 +105,15 @@ def test_unusable_arguments_are_rejected(project):
         verbs.compare("base", "HEAD", seeds=1)
 
 
+@pytest.mark.parametrize(
+    "edit", [("fit.py", "fit.py --fast"), ("fields.x", "fields.y")]
+)
+def test_a_changed_command_or_set_of_fields_is_rejected(project, edit):
+    commit("head", {"fit.toml": edit})
+    with pytest.raises(UserError, match="HEAD changes the command or the set of"):
+        verbs.compare("base", "head", seeds=2)
+
+
 def test_a_change_that_no_run_can_see_starts_nothing(project, capsys):
     edits = {"../docs/guide.md": ("", "Run it."), "../docs/a_<b>.png": ("", "image")}
     edits |= {"../lib/model.py": ("4", "(4)  # see docs"), "fit.toml": ("x = 0", "x=0")}

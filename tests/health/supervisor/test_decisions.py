@@ -11,9 +11,9 @@ import pytest
 
 from jaxlab.health import steer
 from jaxlab.health.hardware.events import HardwareEvent
-from jaxlab.health.steer import Job, Slot, SteerConfig
+from jaxlab.health.steer import Action, Job, Slot, SteerConfig
 from jaxlab.health.supervisor import actions, observation, restarts
-from jaxlab.health.supervisor.context import Settings
+from jaxlab.health.supervisor.context import Context, Settings
 from jaxlab.health.supervisor.decisions import REPLY_TIMEOUT_S, decide
 from jaxlab.health.supervisor.detection import Memory, should_defer
 from jaxlab.health.supervisor.diagnostics.stack_report import RankDiagnostics
@@ -21,12 +21,13 @@ from jaxlab.health.supervisor.diagnostics.stacks import Frame, Process, Thread
 from jaxlab.health.supervisor.diagnostics.transfers import Transfers
 from jaxlab.health.supervisor.hardware_history import HostEvent
 from jaxlab.health.supervisor.observation import Observation, Ranks
-from jaxlab.health.supervisor.responses import describe_recovery
+from jaxlab.health.supervisor.responses import describe_recovery, estimate_cost
 from jaxlab.health.supervisor.state import (
     Finished,
     Investigating,
     Running,
     Saving,
+    Stopping,
     init_state,
 )
 from jaxlab.health.types import Diagnosis, Kind, Phase
@@ -170,6 +171,26 @@ def test_stop_is_extended_only_while_a_rank_saves():
     assert job.select(actions.Signal) == [("SIGUSR1",)] and not job.select(actions.Kill)
     job.see(101.0, RUNNING, signal="SIGUSR1")
     assert job.events == ["stop", "waiting", "stopped"] and job.select(actions.Kill)
+
+
+@pytest.mark.parametrize(("save_age", "unsaved"), [(1.0, 0.0), (50.0, 70.0)])
+def test_unsaved_work_counts_once_a_handler_has_not_saved(save_age, unsaved):
+    """The job exits 2 s after a stop request, so an older save is not its handler's."""
+    job = Supervised(SLOTS[:1])
+    listening = IN_STEP | {"listens": True, "saved": 0.0}
+    job.see(52.0, listening)
+    restart = Action("restart", "slow", SLOTS[:1])
+    stop = Stopping("slow", is_final=False, since=100.0, deadline=120.0, action=restart)
+    job.state = job.state._replace(stage=stop)
+    job.see(102.0, listening | {"saved": save_age, "code": 0})
+    assert job.select(actions.Launch)
+
+    def estimate_at(now):
+        context = Context(Observation(now, job.ranks), Settings())
+        return estimate_cost(job.state, is_running=True, context=context)
+
+    job.see(200.0, listening)
+    assert estimate_at(270.0) - estimate_at(200.0) == unsaved
 
 
 ORBAX_BARRIER = "/site-packages/orbax/checkpoint/multihost.py"
