@@ -59,7 +59,9 @@ class Template(NamedTuple):
         return self.prefix + str(step).zfill(self.width)
 
 
-def make_default_template(state: FlatState) -> Template:
+def make_default_template(
+    state: FlatState, custom_metadata: Mapping[str, Any] | None
+) -> Template:
     """Returns the layout in which orbax's manager saves one pytree by default."""
     return Template(
         prefix="",
@@ -68,7 +70,7 @@ def make_default_template(state: FlatState) -> Template:
         device_items=[_DEFAULT_ITEM],
         json_items=[],
         marker={},
-        custom_metadata={},
+        custom_metadata=dict(custom_metadata or {}),
         metric_tags=[],
     )
 

@@ -11,6 +11,7 @@ class, a new PRNG key, and a new array whose sharding no target would give.
 """
 
 import itertools
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 import jax
@@ -60,10 +61,17 @@ def describe(initial: FlatState, state: FlatState, changed: set[str]) -> Drift |
     return Drift({name: types.get(name) for name in sorted(changed)}, outline)
 
 
-def follow(target: FlatState, drift: Drift) -> FlatState:
-    """Returns a target like the saved state, if `target` is like the initial one."""
+def follow(target: FlatState, drift: Drift, saved: Mapping[str, str]) -> FlatState:
+    """Returns a target like the saved state, if `target` is like the initial one.
+
+    Some of its initial leaves may have been given their `saved` types meanwhile.
+    """
     types = leaves.describe_types(target)
-    if any(types.get(name) != x for name, x in drift.initial.items()):
+    initial = drift.initial
+    differing = [name for name in initial if types.get(name) != initial[name]]
+    if len(differing) == len(initial):
+        return target
+    if any(initial[x] is None or types.get(x) != saved.get(x) for x in differing):
         return target
     return leaves.flatten(_build(drift.outline, _to_tree(target)))
 

@@ -399,7 +399,7 @@ def save(
         state, custom_metadata = _continue_extras(manager, state, custom_metadata)
     flat, record = _make_record(manager, state, description, encoded)
     if manager.orbax_layout and not existing:
-        manager.template = continuation.make_default_template(flat)
+        manager.template = continuation.make_default_template(flat, custom_metadata)
     name, items, make_metadata = _plan_files(
         manager, step, flat, record, custom_metadata or {}
     )
@@ -448,7 +448,7 @@ def _continue_extras(
     _warn_once(manager, "copies", message)
     if custom_metadata is None:
         return state, template.custom_metadata
-    manager.template = template._replace(custom_metadata={})  # it is outdated
+    manager.template = template._replace(custom_metadata=dict(custom_metadata))
     return state, custom_metadata
 
 
@@ -466,6 +466,14 @@ def _note_ranking(
     if tags and metrics and not is_ranked:
         rule = ranking.describe(manager.folder, tags, keeps_ranked=False)
         _warn_once(manager, "ranking", f"step {step} is not ranked yet: {rule}")
+    # orbax's `best_step()` reads any metric, and cannot know of a step that expired.
+    may_lose_best = manager.orbax_layout and manager.keep.best and not tags
+    if may_lose_best and metrics and BEST_METRIC not in metrics:
+        message = (
+            f"keep_best ranks by {BEST_METRIC}, but step {step} has only the metrics "
+            f"{', '.join(metrics)}; add that one, or your best step may expire"
+        )
+        _warn_once(manager, "ranking", message)
 
 
 def _make_record(
@@ -784,9 +792,7 @@ def _load_items(
     if record is not None:
         weak = set(record.get("weak", ()))
         matching.check_model(record["description"], description, path)
-    remedy = matching.STATE_REMEDY
-    if len(items := foreign.list_items(folder)) > 1:
-        remedy = f"pass a dict of orbax's items {', '.join(items)} as the state"
+    remedy = _choose_remedy(state, foreign.list_items(folder))
     matching.check_types(stored, target, partial, path, remedy)
     for item in foreign.list_other_items(folder):
         if item not in wanted:
@@ -795,6 +801,19 @@ def _load_items(
     if donate:
         leaves.delete_arrays(given.flat)
     return leaves.load(target, stored, weak, read), values
+
+
+def _choose_remedy(state: Any, items: Sequence[str]) -> str:
+    """Returns the remedy for a state that does not fit these pytree items of orbax."""
+    keys = set(state) if isinstance(state, dict) else set()
+    if keys == {*items, foreign.METRICS_ITEM} != set(items):
+        return (
+            f"orbax's item {foreign.METRICS_ITEM} holds the step's metrics, so omit it "
+            "from the state, and pass its values to `save` as metrics="
+        )
+    if len(items) > 1 and keys != set(items):
+        return f"pass a dict of orbax's items {', '.join(items)} as the state"
+    return matching.STATE_REMEDY
 
 
 def _describe_other_item(path: AnyPath, item: str, is_json: bool) -> str:

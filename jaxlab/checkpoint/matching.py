@@ -50,7 +50,7 @@ def follow_drift(target: Target, record: dict[str, Any], log: Sink) -> Target:
     """Gives a target the saved types, if it is the initial state of that checkpoint."""
     if "drift" not in record:
         return target
-    flat = drift.follow(target.flat, drift.Drift(**record["drift"]))
+    flat = drift.follow(target.flat, drift.Drift(**record["drift"]), record["leaves"])
     if flat is not target.flat:
         names = list(record["drift"]["initial"])
         more = f" and {len(names) - 1} more" if len(names) > 1 else ""

@@ -72,8 +72,9 @@ def describe(folder: AnyPath, tags: Sequence[str], keeps_ranked: bool) -> str:
             "`save` cannot write, so its best_step() ignores new steps"
         )
     message = (
-        f"orbax ranks the steps in {folder} by the metrics {', '.join(tags)}, and its "
-        "best_step() considers a new step only if `save` gets all of them"
+        f"orbax ranks the steps in {folder} by the metrics {', '.join(tags)}; a new "
+        "step has the item metrics, and counts for best_step(), only if `save` gets "
+        "all of them"
     )
     if keeps_ranked:
         message += (

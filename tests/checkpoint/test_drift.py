@@ -186,3 +186,15 @@ def test_initial_arrays_are_not_kept_alive(tmp_path):
     del state
     gc.collect()
     assert [x() for x in references] == [None, None] and save.checkpoints.initial
+
+
+def test_correcting_one_initial_type_leaves_the_other_changes_restorable(tmp_path):
+    _, _, save = checkpoint.resume(tmp_path, {"sum": jnp.array(0), "history": []})
+    save(1, {"sum": jnp.array(0.5), "history": [1.0]})
+    save.wait()
+    for history in [], [0.0]:
+        initial = {"sum": jnp.array(0.0), "history": history}
+        assert checkpoint.resume(tmp_path, initial).state == {
+            "sum": 0.5,
+            "history": [1],
+        }

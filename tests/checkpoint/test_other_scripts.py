@@ -350,13 +350,40 @@ def test_metadata_and_items_are_the_new_steps_or_reported(tmp_path, caplog):
     with pytest.raises(UserError, match="custom_metadata must be a dict of JSON"):
         save(4, state, custom_metadata={"epoch": jnp.ones(1)})
     save(4, state, custom_metadata={"epoch": 4})
+    assert "repeat" not in caplog.text
     save(5, state)
     save.wait()
-    assert "repeat" not in caplog.text
+    assert "repeat an earlier step's custom_metadata;" in caplog.text
     with open_manager(tmp_path) as manager:
         metadata = [manager.metadata(x).custom_metadata for x in (3, 4, 5)]
-        assert metadata == [{"epoch": 1}, {"epoch": 4}, {}]
+        assert metadata == [{"epoch": 1}, {"epoch": 4}, {"epoch": 4}]
         assert [manager.restore(x).data["position"] for x in (3, 4)] == [1, 4]
+
+
+def test_best_step_by_another_metric_does_not_expire_unannounced(tmp_path, caplog):
+    _, _, save = checkpoint.resume(tmp_path, [0], orbax_layout=True)
+    save(1, [1], {"eval/loss": 1.0})
+    assert "keep_best ranks" not in caplog.text
+    save(2, [2], {"accuracy": 0.5})
+    save.wait()
+    assert "keep_best ranks by eval/loss, but step 2 has only" in caplog.text
+
+
+@pytest.mark.parametrize(
+    "state, remedy",
+    [
+        ({"a": [1], "b": [1], "metrics": {"loss": 0.0}}, "to `save` as metrics="),
+        ({"a": [1], "b": [1, 2]}, "pass a state like the saved one"),
+        ([1], "pass a dict of orbax's items a, b"),
+    ],
+)
+def test_remedy_suits_the_state_that_was_passed(tmp_path, state, remedy):
+    items = {name: ocp.args.StandardSave([1]) for name in "ab"}
+    args = ocp.args.Composite(**items, metrics=ocp.args.JsonSave({"loss": 1.0}))
+    with open_manager(tmp_path) as manager:
+        manager.save(1, args=args)
+    with pytest.raises(UserError, match=remedy):
+        checkpoint.resume(tmp_path, state)
 
 
 def test_corrupt_continuation_gives_way_to_the_previous(folder, tmp_path, caplog):
