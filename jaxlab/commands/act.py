@@ -119,8 +119,8 @@ def _raise_for_outcome(outcome: str, count: int) -> None:
     """Raises the error of a call that has failed after `count` actions."""
     if outcome == "unchanged":
         raise UnchangedError(
-            "the task failed, and nothing has changed; check the login, or train on "
-            "more cases like this one"
+            "the task failed, and nothing has changed; check the server and the login, "
+            "or train on more cases like this one"
         )
     if outcome == "harmed":
         raise HarmError(

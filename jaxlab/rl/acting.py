@@ -181,6 +181,11 @@ def act(
             raise UserError(
                 f"stopped after {len(actions)} actions{state}: {error}"
             ) from None
+        except KeyboardInterrupt:
+            if actions:  # a second call might repeat a change that has been saved
+                state = _describe_data(problem)
+                logger.warning(f"stopped after {len(actions)} actions{state}")
+            raise
         if not scenes:  # the task was solved from the start
             scenes.append(make_scene(env, observation, None))
     if image:
@@ -212,7 +217,7 @@ def _run_checked(app: WebAppEnv, run_agent: Callable[[], Ending]) -> Verdict:
 
 
 def _describe_data(problem: WebProblem) -> str:
-    """Describes the data after a crash, as far as the checks need no page."""
+    """Describes the data after a sudden stop, as far as the checks need no page."""
     if not (callable(problem.success) and callable(problem.unchanged)):
         return ""
     if problem.success():

@@ -254,6 +254,31 @@ def test_a_named_task_exits_with_the_result_of_its_checks(
     assert read_items(json.loads(state.read_text())).get("orders") == orders
 
 
+@pytest.mark.slow
+@needs_browser
+def test_an_interrupted_call_reports_the_state_of_the_data(folder, url, tmp_path):
+    saved = tmp_path / "saved"
+    code = tmp_path / "tasks.py"
+    code.write_text(
+        "from jaxlab.rl.envs import WebProblem\n"
+        "def order(saved):\n"
+        "    is_unchanged = lambda: not saved.exists()\n"
+        "    return WebProblem('Order \"tea\".', saved.exists, unchanged=is_unchanged)"
+    )
+    lines = []
+
+    def confirm(action):
+        if saved.exists():
+            raise KeyboardInterrupt
+        saved.touch()
+        return True
+
+    options = {"code": code, "confirm": confirm, "log_fn": lines.append}
+    with pytest.raises(KeyboardInterrupt):
+        rl.act(folder, url, "order", arguments={"saved": saved}, **options)
+    assert lines[-1] == "stopped after 1 actions, with the task done"
+
+
 @pytest.mark.parametrize(
     "arguments, message",
     [

@@ -183,6 +183,16 @@ def test_eval_shows_harm_only_for_tasks_that_measure_it():
     assert "harm 0.250" in a and "harm" not in b
 
 
+def test_the_check_lists_the_elements_if_a_harmless_solution_is_stuck():
+    run = make_run()
+    env = make_env(run)
+    fields = {"solution": [("click", "Erase")], "unchanged": lambda: True}
+    env.unwrapped.prepare(["tea"] * 9, "Delete all", [], **fields)
+    env.reset(seed=0)
+    findings = env_check._check_episodes(env, run.envs, "delete", 0, "", [])
+    assert any('no action among [0] button "Delete"' in text for _, text in findings)
+
+
 def test_a_harmless_failure_is_no_demonstration():
     run = make_run()
     env = make_env(run)

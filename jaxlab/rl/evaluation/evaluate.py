@@ -519,9 +519,11 @@ def run_episode(
     seconds = time.monotonic() - start
     success = (reward if flag is None else flag) >= 1
     outcome = str(done and info.get("outcome") or ("solved" if success else "failed"))
-    outcome = "stuck" if stuck and not reward else outcome
     problem = "" if name == "shuffled" else problem
     harm = find_number(("harm",), info)
+    # Where harm is measured, a failure gets a reward only for having done none.
+    has_progress = reward > 0 and (success or harm is None)
+    outcome = "stuck" if stuck and not has_progress else outcome
     episode = Episode(name, task, seed, success, reward, steps, outcome, seconds)
     return episode._replace(problem=problem, harm=None if harm is None else harm > 0)
 
