@@ -63,7 +63,7 @@ def test_a_new_policy_scores_one_record_as_version_3_does():
     for version in 3, 4:
         inputs = PageEncoder(None, version).encode(page, 8)[None]
         params = network.init_params(8, jax.random.key(0), version)
-        rows = table.split_rows(inputs, version)
+        rows = table.split_rows(jax.numpy.asarray(inputs), version)
         scores.append(network.score_targets(params, rows, 1.0)[0].logp)
     np.testing.assert_allclose(*scores, rtol=1e-6)
 
