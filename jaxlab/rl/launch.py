@@ -136,6 +136,7 @@ def train(
             retention.delete_orphan_blobs(store)
             stats = RunStats(run)
             stats.restore_results(store.database)
+            env_steps = queries.count_env_steps(store.database)
         signals = stack.enter_context(catch_stop_signals())
         backend = open_backend(run)
         keys = messages.new_keys(backend.address)
@@ -143,7 +144,8 @@ def train(
         coordinator.store_writer.thread.start()
         # Other processes may have a different working directory, and log no metrics.
         absolute = dataclasses.replace(run, out=str(absolute_path(out)), loggers=())
-        add_processes(backend, absolute, keys._replace(master_secret=""), space, mains)
+        child_keys = keys._replace(master_secret="")
+        add_processes(backend, absolute, child_keys, space, mains, env_steps)
         loop = MainLoop(run, coordinator, backend, logger.info, stats)
         dashboard = (
             None if run.dashboard_port is None else stack.enter_context(serve(run))
@@ -235,9 +237,17 @@ def open_backend(run: RLRun) -> Backend:
 
 
 def add_processes(
-    backend: Backend, run: RLRun, keys: messages.Keys, space: Space, mains: EntryPoints
+    backend: Backend,
+    run: RLRun,
+    keys: messages.Keys,
+    space: Space,
+    mains: EntryPoints,
+    env_steps: int | None = None,
 ) -> None:
-    """Registers the env hosts, rollout workers and trainers with the backend."""
+    """Registers the env hosts, rollout workers and trainers with the backend.
+
+    `env_steps` becomes the trainers' `TrainerSpec.env_steps`.
+    """
     policy = run.policy.build(space)
     history = policy.history_length, policy.max_screens
     for index in range(run.envs.hosts):
@@ -251,7 +261,7 @@ def add_processes(
     attempt = uuid.uuid4().hex
     for index in range(run.trainers):
         name = f"learner{index or ''}"
-        spec = TrainerSpec(name, keys, run, space, index, attempt)
+        spec = TrainerSpec(name, keys, run, space, index, attempt, env_steps)
         backend.add(name, mains.learner, spec)
 
 
