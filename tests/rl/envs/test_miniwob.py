@@ -632,8 +632,17 @@ def test_screenshot_ignores_pending_loads_of_the_previous_page(
 
 @needs_browser
 def test_endless_loading_kills_the_tab(load_html):
-    another = "new Image().src = 'page.html?' + Math.random()"
-    tab = load_html(f"<script>setInterval(() => {{ {another} }})</script>")
+    # A timer would leave gaps, in which a fast machine takes the screenshot.
+    tab = load_html(
+        """<script>
+        function load() {
+            const image = new Image();
+            image.onerror = load;
+            image.src = 'page.html?' + Math.random();
+        }
+        for (let i = 0; i < 8; i++) load();
+        </script>"""
+    )
     with pytest.raises(Crash, match="never stops loading|timed out"):
         tab.screenshot(timeout=1.0)
 
