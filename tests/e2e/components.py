@@ -21,20 +21,35 @@ ROOT = Path(__file__).parents[2]
 
 
 def run_snippet():
-    """Runs the README's one Python block; returns its output, and the README's."""
+    """Runs the README's one Python block, checks its output, and returns its names."""
     readme = (ROOT / "README.md").read_text()
     pattern = r"```python\n(.*?)```\s+```text\n(.*?)```"
-    ((code, shown),) = re.findall(pattern, readme, re.DOTALL)
+    ((code, documented),) = re.findall(pattern, readme, re.DOTALL)
+    names = {}
     with contextlib.redirect_stdout(io.StringIO()) as output:
-        exec(code, {})
-    return output.getvalue(), shown
+        exec(code, names)
+    actual, expected = (
+        np.array(re.findall(r"loss (\S+), (\d+) kB", text), float)
+        for text in (output.getvalue(), documented)
+    )
+    assert actual.shape == (2, 2)
+    np.testing.assert_allclose(actual, expected, rtol=0.03)
+    return names
 
 
 def check_gossip():
-    figures = (re.findall(r"loss (\S+), (\d+) kB", text) for text in run_snippet())
-    printed, shown = (np.array(x, float) for x in figures)
-    assert printed.shape == (2, 2)
-    np.testing.assert_allclose(printed, shown, rtol=0.03)
+    names = run_snippet()
+    tx = names["tx"]
+
+    def step(params, state, batch):
+        grads = jax.grad(names["loss"])(params, *batch)
+        return tx.update(grads, state, params)
+
+    params = jnp.zeros((256, 128))
+    arguments = params, tx.init(params), names["batches"][0]
+    text = jax.jit(names["replicate_step"](step, 4)).lower(*arguments).as_text()
+    assert "collective_permute" in text
+    assert "all_reduce" not in text
 
 
 def check_overlap():
