@@ -176,7 +176,7 @@ def _describe_control(element: Element, kind: str = "") -> Control | None:
 def _describe_request(solution: Sequence[Example], names: Sequence[Name]) -> Request:
     instruction = solution[0][0].instruction
     # Remarks about the subject may come first, which then keeps the order of records.
-    named = sorted((name.text for name in names), key=instruction.index)
+    named = sorted((name.text for name in names), key=instruction.find)
     changes = []
     values = []
     for step, (page, action) in enumerate(solution):
