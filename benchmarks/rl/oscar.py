@@ -65,8 +65,6 @@ class Options:
     """folder for recordings, runs and results; the same command resumes from it"""
     seed: int = 0
     """seed of the recorded problems, of training and of the offers' names"""
-    config: str = str(FOLDER / "train.py")
-    """the config to train"""
 
 
 def read_database(db: Path) -> tuple[list[Row], list[tuple[int, int]]]:
@@ -129,7 +127,7 @@ def main(arguments: list[str]) -> None:
     options = parse_options(Options, arguments, "python -m benchmarks.rl.oscar")
     out = Path(options.out).absolute()
     open_results(out, options.seed)
-    cost = record_and_train(options.config, out, options.seed)
+    cost = record_and_train(str(FOLDER / "train.py"), out, options.seed)
     results = try_requests(out, options.seed)
     print_report({"benchmark": "rl_oscar", "seed": options.seed} | cost | results)
 

@@ -1,4 +1,4 @@
-"""The element policy tells apart two records that an instruction names."""
+"""The element policy distinguishes two records that an instruction names."""
 
 import json
 

@@ -248,7 +248,7 @@ def _derive_pair(
     if name:
         new_name, twin = _invent_twins(name, rng)
         new_texts |= {name.text: new_name, name.shown: new_name}
-    # Else two records could be told apart by their names, instead of their order.
+    # Else a policy could distinguish two records by name, instead of by order.
     for other in (x for x in names if x != name):
         invented = contrasts.invent_name(other.text, rng)
         new_texts |= {other.text: invented, other.shown: invented}

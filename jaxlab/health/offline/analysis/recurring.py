@@ -171,7 +171,7 @@ def _find_series(
     at_b = at_s[order_s[starts_burst_s]]
 
     best = _search_bursts(at_b, lost_b, length, resolution)
-    # A stall in every row cannot be told from slower steps.
+    # A stall in every row is indistinguishable from slower steps.
     if best is None or best.fit.period <= resolution:
         return None
     is_long_b = lost_b >= best.min_lost

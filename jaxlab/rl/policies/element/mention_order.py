@@ -1,4 +1,4 @@
-"""Tells apart two records that one instruction names, as in "move A to B".
+"""Distinguishes two records that one instruction names, as in "move A to B".
 
 Both match the instruction equally well, so only their order in it shows which is which.
 All features are 0 unless the instruction names several things of one kind on the page.
