@@ -149,7 +149,7 @@ def test_run_stops_when_no_rollout_fails(tmp_path):
 
 
 @pytest.mark.slow
-def test_replay_trains_a_run_whose_rollouts_all_succeed(tmp_path):
+def test_replay_trains_a_run_whose_rollouts_all_succeed(tmp_path, monkeypatch):
     run = tiny(
         tmp_path,
         steps=3,
@@ -175,6 +175,15 @@ def test_replay_trains_a_run_whose_rollouts_all_succeed(tmp_path):
     with Store(run.out) as store:
         sql = "SELECT step, saved FROM checkpoint ORDER BY version"
         assert store.database.query(sql)[-1] == (updates, 1) and updates > 3
+        budget = queries.count_env_steps(store.database)
+
+    # That also holds if the last action was taken before the trainer had loaded.
+    add_processes = launch.add_processes
+    monkeypatch.setattr(
+        launch, "add_processes", lambda *args: add_processes(*args[:-1], budget - 1)
+    )
+    train_forked(dataclasses.replace(run, steps=1000, max_env_steps=budget))
+    assert len(metrics.read_jsonl(f"{run.out}/metrics.jsonl")) == updates + 1
 
 
 @pytest.mark.slow
