@@ -1,7 +1,7 @@
 """A real S3 server on loopback (SeaweedFS), and the `bucket` fixture.
 
 Tests that use it are marked `requires("weed", "obstore")`. The server delays uploads
-until it has run for about 15 s, so a file's first test with it waits that long.
+until it has run for about 15 s, so each worker keeps one for all of its tests.
 """
 
 import contextlib
@@ -128,9 +128,9 @@ def server() -> Iterator[Server]:
             s3.stop()
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="session")
 def s3_server() -> Iterator[Server]:
-    """A server for one file's tests, since even an idle one takes 2% of a core."""
+    """The worker's server. A test may restart it, since the data survive that."""
     with server() as s3:
         yield s3
 
