@@ -80,8 +80,7 @@ class Options:
 
 def main(arguments: list[str]) -> None:
     """Runs `jaxlab act`; raises UserError unless the task is solved, or finished."""
-    arguments, task_arguments = _split_task_arguments(arguments)
-    options = parse_options(Options, arguments, program_name("act"))
+    options, task_arguments = _parse_arguments(arguments)
     cookies = dict(map(_parse_cookie, options.cookie))
     target = options.save_storage_state and normalize_path(options.save_storage_state)
     if target and not target.parent.is_dir():
@@ -119,8 +118,8 @@ def _raise_for_outcome(outcome: str, count: int) -> None:
     """Raises the error of a call that has failed after `count` actions."""
     if outcome == "unchanged":
         raise UnchangedError(
-            "the task failed, and nothing has changed; check the server and the login, "
-            "or train on more cases like this one"
+            "the task failed, and nothing has changed; train on more cases like this "
+            "one or, if the actions above are right, check the server and the login"
         )
     if outcome == "harmed":
         raise HarmError(
@@ -147,10 +146,21 @@ def _raise_for_outcome(outcome: str, count: int) -> None:
         )
 
 
+def _parse_arguments(argv: list[str]) -> tuple[Options, dict[str, str]]:
+    """Returns the command's options, and the arguments of a task."""
+    if any(word.partition("=")[0] == "--code" for word in argv):
+        own, task_arguments = _split_task_arguments(argv)
+        return parse_options(Options, own, program_name("act")), task_arguments
+    try:
+        return parse_options(Options, argv, program_name("act")), {}
+    except ConfigError as error:
+        if not str(error).startswith("Unrecognized"):
+            raise
+        raise ConfigError(f"{error}; a task's arguments need --code FILE") from None
+
+
 def _split_task_arguments(argv: list[str]) -> tuple[list[str], dict[str, str]]:
     """Returns the command's own arguments, and the flags that are a task's."""
-    if not any(word.partition("=")[0] == "--code" for word in argv):
-        return argv, {}
     own_names = {"help", *(field.name for field in dataclasses.fields(Options))}
     own_names |= {f"no_{name}" for name in own_names}
     own = []

@@ -307,6 +307,7 @@ def test_bad_calls_are_rejected_before_any_action(
     [
         (["missing", "Order"], "has no config.json"),
         (["run", " "], "the instruction is empty"),
+        (["run", "order", "--item", "tea"], "--item.*arguments need --code"),
         (["run", "Order", "--max-steps", "0"], "at least 1"),
         (["run", "Order", "--cookie", "secret"], "^a --cookie has no name"),
         (["run", "Order", "--image", "missing/a.png"], "does not exist"),
