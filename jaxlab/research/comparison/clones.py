@@ -47,9 +47,18 @@ def resolve_commit(root: Path, ref: str) -> str:
         return run_git(root, "rev-parse", "--verify", f"{ref}^{{commit}}")
     except ToolError:
         remedy = "correct or fetch it"
-        if merge.is_shallow(root):
-            remedy += ". This clone is shallow, and HEAD^ needs `fetch-depth: 2`"
+        if remote_branches := _list_remote_branches(root, ref):
+            remedy = f"write {' or '.join(remote_branches)} for the remote's branch"
+        elif merge.is_shallow(root):
+            remedy += ". This clone is shallow; a parent, as HEAD^, needs a depth of 2"
         raise ConfigError(f"{root} has no commit {ref}; {remedy}") from None
+
+
+def _list_remote_branches(root: Path, name: str) -> list[str]:
+    """Returns the remotes' branches of a name, such as `origin/main` for `main`."""
+    listing = "for-each-ref", "--format=%(refname:lstrip=2)", "refs/remotes"
+    branches = run_git(root, *listing).split()
+    return [branch for branch in branches if branch.partition("/")[2] == name]
 
 
 @dataclasses.dataclass(frozen=True)

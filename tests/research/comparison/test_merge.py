@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from jaxlab.research.comparison import merge
+from jaxlab.errors import ConfigError
+from jaxlab.research.comparison import clones, merge
 from jaxlab.research.types import ToolError
 from tests.research.support.projects import GIT, read_files, shell
 
@@ -54,6 +55,15 @@ def test_merge_equals_gits(make_project, tmp_path, seed):
         assert trees.merged_tree == shell("git rev-parse HEAD^{tree}").strip()
     if "filter" not in kinds[seed % 3]:  # git fills a partial clone when it is read
         assert read_files(checkout) == before
+
+
+def test_an_unknown_revision_gets_its_remedy(make_project, tmp_path):
+    fork_history(make_project, random.Random(0), 1, 1)
+    checkout = clone_project(tmp_path / "checkout", "--depth 1 --no-single-branch")
+    with pytest.raises(ConfigError, match="no commit base; write origin/base "):
+        clones.resolve_commit(checkout, "base")
+    with pytest.raises(ConfigError, match="is shallow.*depth of 2"):
+        clones.resolve_commit(checkout, "HEAD^")
 
 
 def test_a_missing_merge_base_gets_its_remedy(make_project, tmp_path):
