@@ -21,7 +21,7 @@ the signs agree and z_i = theta_i, and a value that nobody trains keeps its bits
 Every product in the update of e is exact in float32, so both islands get the same bits
 on any device. A message has a checksum of e, which reveals when they have not.
 
-The method is ours, and docs/design/noloco.md explains its rates.
+The method is ours, and `jaxlab.islands.streaming.outer_rates` has its rates.
 
 All arguments are the pieces of one fragment; see `fragments`.
 """

@@ -1,4 +1,4 @@
-"""The two files of docs/tunix.md, on a tiny random Gemma 4, against transformers."""
+"""The files in examples/gemma4, on a tiny random Gemma 4, against transformers."""
 
 import dataclasses
 import importlib.util
@@ -21,8 +21,7 @@ from tests.data.support.tokenizers import llama_3
 from tests.models.support.hf import torch_logits, write_conversations
 from tests.support import ROOT
 
-PAGE = (ROOT / "docs/tunix.md").read_text()
-FILES = dict(re.findall(r'```python title="(.*?)"\n(.*?)```', PAGE, re.S))
+FILES = {x.name: x.read_text() for x in (ROOT / "examples/gemma4").glob("*.py")}
 VOCAB = 512
 
 

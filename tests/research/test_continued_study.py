@@ -37,10 +37,8 @@ def records(tmp_path_factory):
 
 
 def read_docs():
-    """Returns the studies' section of the results page, on one line."""
-    page = (ROOT / "docs/results/research.md").read_text()
-    section = page.partition("## A study that continues another\n")[2]
-    return " ".join(section.partition("\n## ")[0].replace("> ", "").split())
+    """Returns the example's README, on one line."""
+    return " ".join((EXAMPLE / "README.md").read_text().replace("> ", "").split())
 
 
 def list_calls(study):

@@ -77,7 +77,7 @@ def test_record_verifies_and_shows_the_users_control(study):
     assert {("deny", "plan-1"), ("say", "")} <= commands
     runs = list_events(study, "run_start")
     assert {run["plan"] for run in runs} == {2, 3}
-    docs = " ".join((ROOT / "docs/results/research.md").read_text().split())
+    docs = " ".join((ROOT / "examples/idea_study/README.md").read_text().split())
     assert list_events(study, "study")[0]["question"] in docs
     assert f"{len(list_events(study, 'reply'))} requests and {len(runs)} runs" in docs
 

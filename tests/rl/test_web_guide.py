@@ -28,11 +28,10 @@ SHORT_RUN = """--dashboard-port 0 --policy.text-encoder None --envs.tasks delete
 SCRIPTED = "--arguments.scripted", "true"
 
 
-def test_guide_shows_the_example():
+def test_guide_lists_the_examples_files():
     page = (ROOT / "docs/web_app_django.md").read_text()
-    shown = {i: code for i, _, code in blocks(page)}
-    for path in EXAMPLE.glob("*.py"):
-        assert shown[f'python title="{path.name}"'] == path.read_text().strip()
+    listed = re.findall(r"^\| `(\w+\.py)`", page, re.MULTILINE)
+    assert sorted(listed) == sorted(path.name for path in EXAMPLE.glob("*.py"))
 
 
 @pytest.mark.slow

@@ -1,7 +1,6 @@
 """Derives the outer step's hyperparameters from what an island measures.
 
-The formulas are ours, and the constants of `Tuning` were tuned on one small model. See
-"Streaming gossip between islands" in docs/design/noloco.md.
+The formulas are ours, and the constants of `Tuning` were tuned on one small model.
 """
 
 import math
