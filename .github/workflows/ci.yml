@@ -62,7 +62,7 @@ jobs:
           .ci/install "$RUNNER_TEMP/programs"
           echo "$RUNNER_TEMP/programs/bin" >> "$GITHUB_PATH"
       - run: make test ARGS=--check-types
-      - run: make test-all ARGS="-m 'slow or requires'" # the others have just run
+      - run: make test-all
       - name: Check that the tests with torch were not skipped
         if: matrix.python == '3.11'
         run: .venv-peers/bin/python -c 'import torch'
