@@ -276,7 +276,8 @@ class Objective:
     split equally among the tasks; demonstrations are always kept, in addition"""
     replay_rewordings: int = field(default=0, kw_only=True)
     """with replay and ElementPolicy: copies of each success with other English wordings
-    and texts to type, so that the agent follows unfamiliar instructions"""
+    and texts to type, so that the agent follows unfamiliar instructions. Leave it at 0
+    if synonyms name different tasks, or with envs.decline, which rewords already"""
     policy_gradient: bool = field(default=True, kw_only=True)
     """train on DART's loss; if off, the policy learns from replay alone"""
 
