@@ -7,6 +7,7 @@ import tempfile
 from pathlib import Path
 
 import jax
+import pytest
 from jax._src import compilation_cache, lru_cache
 from jax._src.lib import _jax
 
@@ -57,5 +58,14 @@ def pytest_configure(config):
     # Only rank 0 of a plain JAX job fills the cache. With source locations, its cached
     # program has another fingerprint than the others', and Gloo hangs (jax 0.12.1).
     os.environ["JAX_TRACEBACK_IN_LOCATIONS_LIMIT"] = "0"
-    # The workers inherit that variable, but tests of HLO analysis need the locations.
+    # Lowering is also faster without them; see `source_locations`.
+    jax.config.update("jax_traceback_in_locations_limit", 0)
+
+
+@pytest.fixture(scope="module")
+def source_locations():
+    """Compiles with source locations, by which `overlap` reports its collectives."""
+    limit = jax.config.jax_traceback_in_locations_limit
     jax.config.update("jax_traceback_in_locations_limit", DEFAULT_TRACEBACK_LIMIT)
+    yield
+    jax.config.update("jax_traceback_in_locations_limit", limit)
