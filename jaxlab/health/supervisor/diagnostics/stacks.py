@@ -100,6 +100,8 @@ def dump_stacks(
     """
     deadline = time.monotonic() + seconds
     dumps: dict[int, list[Process]] = {rank: [] for rank in workers}
+    # The readers must not do this: `sysconfig` is not thread-safe in Python 3.11.
+    program = find_py_spy()
 
     def read(rank: int, pid: int) -> None:
         pids = list_process_tree(pid)[:MAX_PROCESSES]
@@ -107,10 +109,10 @@ def dump_stacks(
         # Each entry keeps this error unless its stacks are read before the deadline.
         dumps[rank] = [process._replace(error=_TIMED_OUT) for process in processes]
         for i, process in enumerate(processes):
-            dumps[rank][i] = _add_stacks(process, deadline)
+            dumps[rank][i] = _add_stacks(process, program, deadline)
         if native:
             for i, process in enumerate(dumps[rank]):
-                dumps[rank][i] = _add_native_frames(process, deadline)
+                dumps[rank][i] = _add_native_frames(process, program, deadline)
 
     readers = [
         threading.Thread(target=read, args=(rank, pid), daemon=True)
@@ -147,9 +149,8 @@ def find_py_spy() -> str | None:
     return shutil.which("py-spy", path=os.pathsep.join(folders))
 
 
-def _add_stacks(process: Process, deadline: float) -> Process:
+def _add_stacks(process: Process, program: str | None, deadline: float) -> Process:
     """Returns a process with its threads, or with the reason why they are unknown."""
-    program = find_py_spy()
     if program is None:
         return process._replace(error="py-spy is not installed")
     reason = ""
@@ -170,9 +171,10 @@ def _add_stacks(process: Process, deadline: float) -> Process:
     return process._replace(error=f"py-spy failed: {reason[:MAX_NAME_LENGTH]}")
 
 
-def _add_native_frames(process: Process, deadline: float) -> Process:
+def _add_native_frames(
+    process: Process, program: str | None, deadline: float
+) -> Process:
     """Returns a process with native frames in its stacks, if those can be read."""
-    program = find_py_spy()
     if program and process.threads and process.state not in STOPPED_STATES:
         with contextlib.suppress(subprocess.SubprocessError, OSError, ValueError):
             output = _run_py_spy(program, process.pid, deadline, "--native")

@@ -41,6 +41,17 @@ threading.Thread(target=start_threads, daemon=True).start()
 print(0, flush=True)
 ctypes.CDLL(None).pause()
 """
+DUMPS_FOUR_RANKS = """
+import pathlib, sys, time
+from jaxlab.health.supervisor.diagnostics import stacks
+def delay_sysconfig(event, args):  # it is half initialized during this import
+    if event == "import" and args[0].startswith("_sysconfigdata"):
+        time.sleep(0.2)
+sys.addaudithook(delay_sysconfig)
+workers = {rank: (int(sys.argv[1]), pathlib.Path("status")) for rank in range(4)}
+dumps = stacks.dump_stacks(workers, float(sys.argv[2]), native=False)
+print([rank for rank, processes in dumps.items() if processes[0].threads])
+"""
 
 
 @contextlib.contextmanager
@@ -81,6 +92,13 @@ def test_stack_equals_pythons_own_even_in_a_stopped_process(tmp_path):
         main, other = dump(process, tmp_path)
         assert main.stack[-len(frames) :] == expected.stack
         assert other.stack[-1].function == "_bootstrap"
+
+
+def test_first_dump_of_an_agent_has_every_rank():
+    with running("print(0, flush=True); input()") as (process, _):
+        arguments = [str(process.pid), str(PATIENCE_S)]
+        command = [sys.executable, "-c", DUMPS_FOUR_RANKS, *arguments]
+        assert subprocess.check_output(command, text=True) == "[0, 1, 2, 3]\n"
 
 
 @pytest.mark.slow
