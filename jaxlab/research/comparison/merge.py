@@ -5,6 +5,7 @@ import os
 import subprocess
 from pathlib import Path
 
+from jaxlab.redaction import redact_urls
 from jaxlab.research.patching import patches
 from jaxlab.research.types import ToolError
 from jaxlab.system import logs
@@ -81,27 +82,39 @@ def _fetch_fork(checkout: Path, clone: Path, base: str, head: str) -> str:
     names = f"{base[:8]} and {head[:8]}"
     if not is_shallow(checkout):
         raise ToolError(f"{names} have no merge base; rebase HEAD onto BASE")
+    failures = ""
     for remote in run_git(checkout, "remote").split():
         logger.info(f"fetching the history from {remote}, to find the merge base")
-        url = run_git(checkout, "remote", "get-url", remote)
-        command = ["git", f"--git-dir={clone}/.git", "fetch", "--unshallow", url, base]
-        try:
-            subprocess.run(
-                command,
-                cwd=checkout,  # the URL may be a relative path
-                env=os.environ | _read_access(checkout),
-                stdin=subprocess.DEVNULL,
-                capture_output=True,
-                timeout=_FETCH_TIMEOUT_S,
-            )
-        except subprocess.TimeoutExpired:
-            continue
+        if error := _fetch_history(checkout, clone, remote, base):
+            failures += f", and fetching it from {remote} failed ({error})"
         if fork := _find_fork(clone, base, head):
             return fork
     raise ToolError(
-        f"this shallow clone lacks the merge base of {names}; run `git fetch "
+        f"this shallow clone lacks the merge base of {names}{failures}; run `git fetch "
         "--unshallow`, or check out with `fetch-depth: 0`"
     )
+
+
+def _fetch_history(checkout: Path, clone: Path, remote: str, commit: str) -> str:
+    """Fetches a commit's history into the clone; returns why that failed, or ""."""
+    url = run_git(checkout, "remote", "get-url", remote)
+    try:
+        process = subprocess.run(
+            ["git", f"--git-dir={clone}/.git", "fetch", "--unshallow", url, commit],
+            cwd=checkout,  # the URL may be a relative path
+            env=os.environ | _read_access(checkout),
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            encoding="utf-8",
+            errors="replace",
+            timeout=_FETCH_TIMEOUT_S,
+        )
+    except subprocess.TimeoutExpired:
+        return f"timed out after {_FETCH_TIMEOUT_S} s"
+    if not process.returncode:
+        return ""
+    first_line = process.stderr.strip().partition("\n")[0]
+    return redact_urls(first_line) or f"exit code {process.returncode}"
 
 
 def _read_access(checkout: Path) -> dict[str, str]:

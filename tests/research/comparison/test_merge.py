@@ -70,13 +70,27 @@ def test_a_missing_merge_base_gets_its_remedy(make_project, tmp_path):
     base, head = fork_history(make_project, random.Random(0), 1, 1)
     checkout = clone_project(tmp_path / "checkout", "--depth 1 --no-single-branch")
     shell(f"git -C {checkout} remote set-url origin {tmp_path / 'gone'}")
-    with pytest.raises(ToolError, match="lacks the merge base.*git fetch --unshallow"):
+    message = "lacks the merge base.*from origin failed .*gone.*git fetch --unshallow"
+    with pytest.raises(ToolError, match=message):
         merge.clone_and_merge(checkout, base, head, tmp_path / "a")
 
     shell(f"git checkout -q --orphan other && {GIT} commit -qm Other")
     other = shell("git rev-parse HEAD").strip()
     with pytest.raises(ToolError, match="no merge base; rebase"):
         merge.clone_and_merge(Path.cwd(), base, other, tmp_path / "b")
+
+
+def test_a_failed_fetch_shows_no_password(make_project, tmp_path):
+    base, head = fork_history(make_project, random.Random(0), 1, 1)
+    checkout = clone_project(tmp_path / "checkout", "--depth 1 --no-single-branch")
+    ssh = tmp_path / "transport"
+    ssh.write_text("#!/bin/sh\necho denied: ssh://me:secret@localhost/a >&2\nexit 1\n")
+    ssh.chmod(0o755)
+    shell(f"git -C {checkout} config core.sshCommand {ssh}")
+    shell(f"git -C {checkout} remote set-url origin ssh://me:secret@localhost/a")
+    with pytest.raises(ToolError, match="denied: ssh://.*@localhost/a") as caught:
+        merge.clone_and_merge(checkout, base, head, tmp_path / "clone")
+    assert "secret" not in str(caught.value)
 
 
 def test_a_child_of_base_needs_no_history(make_project, tmp_path):
