@@ -113,8 +113,8 @@ def _fetch_history(checkout: Path, clone: Path, remote: str, commit: str) -> str
         return f"timed out after {_FETCH_TIMEOUT_S} s"
     if not process.returncode:
         return ""
-    first_line = process.stderr.strip().partition("\n")[0]
-    return redact_urls(first_line) or f"exit code {process.returncode}"
+    message = " ".join(process.stderr.split())
+    return redact_urls(message) or f"exit code {process.returncode}"
 
 
 def _read_access(checkout: Path) -> dict[str, str]:

@@ -80,11 +80,16 @@ def test_a_missing_merge_base_gets_its_remedy(make_project, tmp_path):
         merge.clone_and_merge(Path.cwd(), base, other, tmp_path / "b")
 
 
-def test_a_failed_fetch_shows_no_password(make_project, tmp_path):
+def test_a_failed_fetch_shows_its_cause_but_no_password(make_project, tmp_path):
     base, head = fork_history(make_project, random.Random(0), 1, 1)
     checkout = clone_project(tmp_path / "checkout", "--depth 1 --no-single-branch")
     ssh = tmp_path / "transport"
-    ssh.write_text("#!/bin/sh\necho denied: ssh://me:secret@localhost/a >&2\nexit 1\n")
+    ssh.write_text(
+        "#!/bin/sh\n"
+        "echo Warning: Permanently added localhost to the known hosts >&2\n"
+        "echo denied: ssh://me:secret@localhost/a >&2\n"
+        "exit 1\n"
+    )
     ssh.chmod(0o755)
     shell(f"git -C {checkout} config core.sshCommand {ssh}")
     shell(f"git -C {checkout} remote set-url origin ssh://me:secret@localhost/a")
