@@ -34,6 +34,11 @@ SURVIVAL_OPTIONS = {
     # machine its saves have no gaps, so the supervisor waits ten minutes for them.
     "maxtext": ("--sizes", "2"),
 }
+STRAGGLER_ARGUMENTS = {
+    # Saves every five steps are under 2 s apart, even if throttled. The supervisor can
+    # take them for one save, and then waits ten minutes before it evicts the rank.
+    "maxtext": ("checkpoint_period=99999",),
+}
 STILL_SAVING = "600 s more; a second signal kills it"
 EXPECTED = {
     signal.SIGKILL: "CRASH rank {rank}, SIGKILL",
@@ -163,7 +168,8 @@ QUOTAS = pytest.mark.skipif(
 def assert_straggler_detected(job, name, options=(), healthy=0.0):
     from benchmarks.common.faults import throttle
 
-    running = job(*ENDLESS[name], options=options)
+    arguments = STRAGGLER_ARGUMENTS.get(name, ())
+    running = job(*ENDLESS[name], *arguments, options=options)
     generation, _ = running.steps()
     rank = running.count - 1
     time.sleep(healthy)
