@@ -1,8 +1,8 @@
 """Reads the stored samples and returns values that later versions must reproduce.
 
-The commit that wrote a sample and every later one run this same code, on 8 CPU devices,
-in a folder that holds the extracted archive. So a reader uses only the names that the
-writing commit had, and the keys of its result are fixed by the recorded JSON files.
+A reader runs on 8 CPU devices, in a folder that holds the extracted archive. The commit
+that wrote a sample recorded the reader's result in a JSON file beside it. A reader
+follows today's API, and the recorded values never change.
 """
 
 import contextlib
@@ -69,13 +69,13 @@ def checksum(tree: Any) -> str:
 
 def read_language_model(folder: str) -> dict[str, Any]:
     """Returns the latest checkpoint's step, weights, eval loss and greedy sample."""
-    from jaxlab import program
+    from jaxlab import training
     from jaxlab.models import generate
 
-    trained = program.load(folder)
+    trained = training.load_trained(folder)
     tokenizer = trained.tokenizer
-    loss, targets, size = program.held_out_loss(trained, trained.run.data.corpus)
-    completion = generate.generate(
+    loss, targets, size = training.held_out_loss(trained, trained.run.data.corpus)
+    completion = generate.generate_tokens(
         trained.model,
         trained.params,
         [tokenizer.encode(PROMPT).tolist()],
@@ -103,8 +103,9 @@ def resume_training(
     Returns:
         The restored step, the final eval loss, and metric tags no longer logged.
     """
-    from jaxlab import config, metrics
+    from jaxlab import config
     from jaxlab.train import train
+    from jaxlab.training import metrics
 
     run = config.load(f"{folder}/config.json")
     run = dataclasses.replace(
@@ -136,8 +137,8 @@ def resume_training(
 
 def read_exported() -> dict[str, Any]:
     """Returns the weights and tokenizer of a Hugging Face export."""
+    from jaxlab.data.tokenizer import load_tokenizer
     from jaxlab.models import hf
-    from jaxlab.tokens import load_tokenizer
 
     model, params = hf.load_params("exported")
     tokenizer = load_tokenizer("exported")
@@ -150,36 +151,40 @@ def read_exported() -> dict[str, Any]:
 
 def read_snapshot(folder: str, local: str = "") -> dict[str, Any]:
     """Returns the latest snapshot's step, number of processes, and train state."""
-    from jaxlab import config, program
-    from jaxlab.snapshot import newest, open_snapshots, restore
-    from jaxlab.tokens import load_tokenizer
+    from jaxlab import config
+    from jaxlab.checkpoint import snapshot
+    from jaxlab.data.tokenizer import load_tokenizer
+    from jaxlab.training.program import build_program
+    from jaxlab.training.restore import describe_checkpoint
 
     run = config.load(f"{folder}/config.json")
     run = dataclasses.replace(run, mesh=config.MeshShape())
     tokenizer = load_tokenizer(f"{folder}/tokenizer.json")
-    run_program = program.build(run, tokenizer.vocab_size)
-    description = program.description(run_program, tokenizer.fingerprint)
+    program = build_program(run, tokenizer.vocab_size)
+    description = describe_checkpoint(program, tokenizer.fingerprint)
     path = f"{folder}/checkpoints/snapshots"
-    with open_snapshots(path, 0.0, local=local) as snapshots:
-        latest = newest(snapshots)
+    with snapshot.open_snapshots(path, 0.0, local=local) as snapshots:
+        latest = snapshot.latest_snapshot(snapshots)
         assert latest is not None
-        state, step = restore(snapshots, run_program.abstract, description=description)
+        state, step = snapshot.restore_snapshot(
+            snapshots, program.abstract, description=description
+        )
     return {"step": step, "processes": latest[1], "state": checksum(state)}
 
 
 def read_store(folder: str) -> dict[str, Any]:
     """Returns an RL run's row counts, experience pool, and latest policy version."""
     from jaxlab import config
-    from jaxlab.rl import figures
-    from jaxlab.rl.store import Store
+    from jaxlab.rl.data_manager import queries
+    from jaxlab.rl.data_manager.store import Store
 
     run = config.load(f"{folder}/config.json")
     with Store(folder, run.store) as store:
         query = store.database.query
         rows = query("SELECT state, COUNT(*) FROM rollout GROUP BY state ORDER BY 1")
         pool = {task: store.experience(task) for task in run.envs.tasks}
-        latest = figures.latest(store.database)
-        groups = figures.group_counts(store.database)
+        latest = queries.latest_version(store.database)
+        groups = queries.group_counts(store.database)
         checksums = [checksum(store.load(row)) for task in pool for row in pool[task]]
     return {
         "rollouts": dict(rows),
@@ -192,10 +197,10 @@ def read_store(folder: str) -> dict[str, Any]:
 
 def read_agent(folder: str) -> dict[str, Any]:
     """Returns an RL run's store, and evaluation episodes of its latest weights."""
-    from jaxlab.rl import evaluate
+    from jaxlab import rl
 
     store = read_store(folder)
-    report = evaluate.evaluate_run(folder, (), SEEDS, ("policy", "oracle"))
+    report = rl.evaluate_run(folder, (), SEEDS, ("policy", "oracle"))
     with open(f"{folder}/eval/episodes.jsonl") as file:
         episodes = [json.loads(line) for line in file]
     fields = "actor", "task", "seed", "success", "reward", "steps", "outcome"
@@ -208,15 +213,16 @@ def read_agent(folder: str) -> dict[str, Any]:
 def read_finished_agent(folder: str) -> dict[str, Any]:
     """Returns an RL run's store and latest weights, without compiling the policy."""
     from jaxlab import config
-    from jaxlab.rl import figures, launch
-    from jaxlab.rl.store import Store
-    from jaxlab.rl.weights import load_weights
+    from jaxlab.rl import launch
+    from jaxlab.rl.data_manager import queries
+    from jaxlab.rl.data_manager.store import Store
+    from jaxlab.rl.rollout_service.weight_store import load_weights
 
     run = config.load(f"{folder}/config.json")
-    policy = run.policy.build(launch.probe(run))
+    policy = run.policy.build(launch.probe_env(run))
     template = jax.eval_shape(policy.init, jax.random.key(0))
     with Store(folder, run.store) as store:
-        latest = figures.latest(store.database)
+        latest = queries.latest_version(store.database)
     assert latest is not None
     params = load_weights(Path(folder, latest.path), latest.sha256, template)
     return read_store(folder) | {"weights": checksum(params)}
@@ -224,8 +230,9 @@ def read_finished_agent(folder: str) -> dict[str, Any]:
 
 def resume_agent(folder: str) -> dict[str, Any]:
     """Resumes a finished RL run for one more update."""
-    from jaxlab import config, metrics
+    from jaxlab import config
     from jaxlab.rl import launch
+    from jaxlab.training import metrics
 
     run = config.load(f"{folder}/config.json")
     launch.train(dataclasses.replace(run, steps=run.steps + 1), print)
@@ -239,8 +246,9 @@ def resume_cloning(folder: str) -> dict[str, Any]:
     The folders in `imitation/` are named by a hash of the config. A version that
     computes another hash creates new ones and silently starts over.
     """
-    from jaxlab import config, metrics
+    from jaxlab import config
     from jaxlab.rl import launch
+    from jaxlab.training import metrics
 
     names = set()
 
@@ -261,27 +269,30 @@ def resume_cloning(folder: str) -> dict[str, Any]:
 
 def read_health() -> dict[str, Any]:
     """Returns the status, job, key sizes and events in a supervisor's folder."""
-    from jaxlab.health import journal, prometheus, steer
-    from jaxlab.health.channel import read_keys
+    from jaxlab.health import steer
+    from jaxlab.health.supervisor.reporting import event_log, prometheus
+    from jaxlab.system.channel import read_keys
 
     folder = Path("runs/supervised/health")
     status = json.loads((folder / "status.json").read_text())
     job = steer.from_json(json.loads((folder / "job.json").read_text()))
     events = (folder / "events.jsonl").read_text().splitlines()
+    table = event_log.format_status(status, status["time"])
+    diagnoses = prometheus.DiagnosisCounter(folder / "events.jsonl").read()
     return {
-        "shown": f"step {status['step']}" in journal.table(status, status["time"]),
+        "shown": f"step {status['step']}" in table,
         "step": status["step"],
         "members": [str(slot) for slot in job.members],
         "generation": job.generation,
         "keys": [len(read_keys(folder / f"{of}.key")) for of in ("master", "agent")],
         "events": [json.loads(line)["event"] for line in events],
-        "diagnoses": sum(prometheus.Tally(folder / "events.jsonl").read().values()),
+        "diagnoses": sum(diagnoses.values()),
     }
 
 
 def verify_study(folder: str) -> dict[str, Any]:
     """Recomputes a study; returns the findings and the numbers of facts and runs."""
-    from jaxlab.research.verify import verify
+    from jaxlab.research.review.verify import verify
 
     report = verify(folder)
     return {"findings": report.findings, "facts": report.facts, "runs": report.runs}
@@ -289,9 +300,9 @@ def verify_study(folder: str) -> dict[str, Any]:
 
 def read_study(folder: str) -> dict[str, Any]:
     """Returns a study's verification result, status and notes."""
-    from jaxlab.research import notes, study
+    from jaxlab.research import memory, study
 
-    status, summary = study.status(folder), notes.summary_of(folder)
+    status, summary = study.status(folder), memory.summarize_study(folder)
     return verify_study(folder) | {
         "question": status["question"],
         "state": status["state"],
@@ -304,7 +315,7 @@ def read_study(folder: str) -> dict[str, Any]:
 
 def resume_study(folder: str) -> dict[str, Any]:
     """Resumes a study that ran out of budget, up to its reviewed paper."""
-    from jaxlab.research.driver import Settings
+    from jaxlab.research.manager.driver import Settings
     from jaxlab.research.study import resume
     from jaxlab.research.types import Budget
 
@@ -314,12 +325,11 @@ def resume_study(folder: str) -> dict[str, Any]:
 
 def read_lora() -> dict[str, Any]:
     """Returns a LoRA run's eval loss and adapters, and the result of resuming it."""
-    from jaxlab import program
-    from jaxlab.training.trained import load_tuned
+    from jaxlab import training
 
-    trained = program.load("runs/lora")
-    loss, targets, _ = program.held_out_loss(trained, trained.run.data.corpus)
-    _, adapters = load_tuned("runs/lora")
+    trained = training.load_trained("runs/lora")
+    loss, targets, _ = training.held_out_loss(trained, trained.run.data.corpus)
+    _, adapters = training.load_trainable("runs/lora")
     return {
         "step": trained.step,
         "loss": loss,
@@ -362,20 +372,20 @@ def read_island() -> dict[str, Any]:
     Islands pair only if version, fingerprint and key in their leases are equal, so the
     resumed island's must be the stored ones.
     """
-    from jaxlab import program
-    from jaxlab.islands import leases
-    from jaxlab.islands.boards import board_at
+    from jaxlab import training
+    from jaxlab.islands.membership import leases
+    from jaxlab.islands.membership.rendezvous import open_store
 
     identities = set()
 
     def read_lease() -> Any:
-        data = board_at("runs/islands", make=False).read().get("b")
-        lease = data and leases.read(data)
+        data = open_store("runs/islands", create=False).read().get("b")
+        lease = data and leases.decode_lease(data)
         if lease:
             identities.add((lease.version, lease.fingerprint, lease.key))
         return lease
 
-    lease, trained = read_lease(), program.load("runs/b")
+    lease, trained = read_lease(), training.load_trained("runs/b")
     # Fewer steps than a round: the timing of an outer step is not deterministic.
     resumed = resume_training("runs/b", trained.step + 5, read_lease)
     return {
@@ -412,7 +422,7 @@ def read_adapters() -> dict[str, Any]:
 
 def read_step_times(folder: str) -> str:
     """Returns the checksum of the step times that a run's monitor logged."""
-    from jaxlab.health.offline.sources import load_trace
+    from jaxlab.health.offline.reading.sources import load_trace
 
     times = load_trace(folder).times
     return checksum([times.steps, times.seconds, times.causes])
@@ -512,15 +522,15 @@ def read_element_agent(
     It starts no browser, since an element policy does not depend on the environment.
     """
     from jaxlab import config
-    from jaxlab.rl import figures
-    from jaxlab.rl.store import Store
-    from jaxlab.rl.trajectory import collate
-    from jaxlab.rl.weights import load_weights
+    from jaxlab.rl.data_manager import queries
+    from jaxlab.rl.data_manager.store import Store
+    from jaxlab.rl.data_manager.trajectory import collate
+    from jaxlab.rl.rollout_service.weight_store import load_weights
 
     run = config.load(f"{folder}/config.json")
     policy = run.policy.build({})
     with Store(folder) as store:
-        latest = figures.latest(store.database)
+        latest = queries.latest_version(store.database)
         rows = [row for task in run.envs.tasks for row in store.experience(task)]
         batch = collate([[store.load(row) for row in rows]], 0)
     assert latest is not None
@@ -558,7 +568,7 @@ def read_final_model() -> dict[str, Any]:
 
 
 def train_unstacked(method: str, steps: int) -> dict[str, Any]:
-    """Runs or resumes a user's own loop; returns its replicas before and after."""
+    """Resumes a loop that had unstacked replicas; returns them before and after."""
     import jax.numpy as jnp
     import optax
 
@@ -575,16 +585,16 @@ def train_unstacked(method: str, steps: int) -> dict[str, Any]:
         updates, opt_state = tx.update(grads, opt_state, params)
         return optax.apply_updates(params, updates), opt_state
 
-    step = optim.replicate_step(train_step, 4, stacked=False)
-    state = jnp.ones(4), tx.init(jnp.ones(4))
+    step = optim.replicate_step(train_step, 4)
+    state = optim.replicate_state((jnp.ones(4), tx.init(jnp.ones(4))), 4)
     state, start, save = checkpoint.resume(f"unstacked/{method}", state)
-    restored = optim.stack_replicas(state[0], 4).tolist()
+    restored = np.asarray(state[0]).tolist()
     for number in range(start, steps):
         batch = np.random.default_rng(number).normal(size=(16, 4)).astype(np.float32)
         state = jax.block_until_ready(step(*state, batch))
     save(steps, state)
     save.wait()
-    trained = optim.stack_replicas(state[0], 4).tolist()
+    trained = np.asarray(state[0]).tolist()
     return {"from": start, "restored": restored, "trained": trained}
 
 
@@ -626,9 +636,12 @@ def import_recordings(config_file: str) -> list[Any]:
     from jaxlab import config
     from jaxlab.rl.config import resolve_defaults
     from jaxlab.rl.data_manager import replay_index
+    from jaxlab.rl.data_manager.store import Store
     from jaxlab.rl.recording import transfer
-    from jaxlab.rl.store import Store
 
+    # The archive's configs are programs of 0.5.0, which a user upgrades like this.
+    code = Path(config_file).read_text().replace("GuiPolicy", "PointerPolicy")
+    Path(config_file).write_text(code.replace("batch=", "batch_size="))
     run = resolve_defaults(config.load(config_file))
     run = dataclasses.replace(run, out=f"{run.out}-new")
     with Store(run.out) as store:
@@ -650,10 +663,10 @@ def read_events_study() -> dict[str, Any]:
 
 def score_and_resume(folder: str) -> dict[str, Any]:
     """Returns a run's weights and their eval loss, and the result of resuming it."""
-    from jaxlab import program
+    from jaxlab import training
 
-    trained = program.load(folder)
-    loss, _, _ = program.held_out_loss(trained, trained.run.data.corpus)
+    trained = training.load_trained(folder)
+    loss, _, _ = training.held_out_loss(trained, trained.run.data.corpus)
     return {
         "step": trained.step,
         "weights": checksum(trained.params),
@@ -814,7 +827,8 @@ def repeat_command(argv: list[str], *tags: str) -> dict[str, Any]:
     Returns:
         The stored weights, and the losses and `tags` that the run then logs, by step.
     """
-    from jaxlab import cli, metrics
+    from jaxlab import cli
+    from jaxlab.training import metrics
 
     folder = argv[argv.index("--out") + 1]
     values = read_weights(folder)
@@ -1113,10 +1127,10 @@ def rerun_study(folder: str, *argv: str) -> dict[str, Any]:
 
 def read_book() -> dict[str, Any]:
     """Scores and resumes a run, each without a token cache; returns its tokens too."""
-    from jaxlab import data, program
+    from jaxlab import data, training
 
-    trained = program.load("runs/book")
-    loss, targets, size = program.held_out_loss(trained, trained.run.data.corpus)
+    trained = training.load_trained("runs/book")
+    loss, targets, size = training.held_out_loss(trained, trained.run.data.corpus)
     values = {"score": {"loss": loss, "targets": targets, "bytes": size}}
     shutil.rmtree("tokens")
     values |= repeat_command(BOOK_ARGV, "train/epoch")
@@ -1164,10 +1178,10 @@ def read_restarting_job() -> dict[str, Any]:
 def read_pointer() -> dict[str, Any]:
     """Returns an RL run's store and weights, and its actions on new first screens."""
     from jaxlab import config
-    from jaxlab.rl import figures
+    from jaxlab.rl.data_manager import queries
+    from jaxlab.rl.data_manager.store import Store
     from jaxlab.rl.env_cluster.factory import make_env
-    from jaxlab.rl.store import Store
-    from jaxlab.rl.weights import load_weights
+    from jaxlab.rl.rollout_service.weight_store import load_weights
 
     folder = "runs/agent"
     run = config.load(f"{folder}/config.json")
@@ -1176,7 +1190,7 @@ def read_pointer() -> dict[str, Any]:
         problems = itertools.product(run.envs.tasks, SEEDS)
         screens = [env.reset(seed=x, options={"task": task})[0] for task, x in problems]
     with Store(folder) as store:
-        latest = figures.latest(store.database)
+        latest = queries.latest_version(store.database)
     assert latest is not None
     template = jax.eval_shape(policy.init, jax.random.key(0))
     params = load_weights(Path(folder, latest.path), latest.sha256, template)

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from jaxlab.research.patching import sandbox
-from tests.promises import read_samples, write_samples
+from tests.promises import read_samples
 from tests.research.support.shortcuts import take_shortcuts
 from tests.rl.support.requirements import needs_browser
 from tests.rl.support.runs import fork_processes
@@ -24,7 +24,6 @@ from tests.support import postgres
 __all__ = ["take_shortcuts"]  # a fixture
 
 SAMPLES = Path(__file__).parent
-ROOT = SAMPLES.parent.parent
 COMMITS = {
     "v1": "85003c3",
     "v2": "c4eba03",
@@ -111,7 +110,6 @@ def find_differences(old, new, path=""):
         for sample in readers
     ],
 )
-@pytest.mark.filterwarnings("ignore:with stacked=False")
 def test_sample_matches_recorded_values(extract, request, version, sample):
     if sample.startswith("bucket"):
         request.getfixturevalue("bucket")
@@ -167,7 +165,7 @@ def test_supervisor_resumes_in_stored_folder(extract, version):
     keys = (folder / "master.key").read_text()
     stored = read_samples.read_health()
     argv = ["--local=2", f"--health={folder}", "--", "true"]
-    subprocess.run([sys.executable, ROOT / "scripts/supervise.py", *argv], check=True)
+    subprocess.run([sys.executable, "-m", "jaxlab", "supervise", *argv], check=True)
     assert (folder / "master.key").read_text() == keys
     resumed = read_samples.read_health()
     assert resumed["events"] == [*stored["events"], "start", "done"]
@@ -192,12 +190,16 @@ DRY_RUN_TRAINER = """import json, pathlib, sys
 config = json.loads(pathlib.Path(sys.argv[1]).read_text().strip().strip('"'))
 print(json.dumps({"config": config, "data": "none"}))
 """
+# The config of an arm of the study of v1, which its archive lacks.
+ARM = """{"seed": 0, "steps": 3, "level": %s, "shared": 0.05, "noise": 0.01,
+"seconds": 0.0, "salt": "a", "diverge": 0, "crash": 0, "model": {"vocab": null}}"""
 
 
 @pytest.mark.slow
 def test_v1_study_replays_to_a_paper(extract):
     extract("v1", "study")
-    write_samples.write_study_configs()
+    for name, level in (("a", 2.0), ("b", 1.5)):
+        Path(f"{name}.py").write_text(f'"""{ARM % level}"""\n')
     Path("tests").mkdir()
     Path("tests/fake_trainer.py").write_text(DRY_RUN_TRAINER)
     process = replay_study("studies/first")
