@@ -1258,6 +1258,20 @@ def read_comparisons() -> dict[str, Any]:
     return values
 
 
+def score(folder: str) -> dict[str, Any]:
+    """Returns a run's latest weights, and their loss on its held-out data."""
+    from jaxlab import training
+
+    trained = training.load_trained(folder)
+    loss, targets, _ = training.held_out_loss(trained, trained.run.data.corpus)
+    return {
+        "step": trained.step,
+        "weights": checksum(trained.params),
+        "loss": loss,
+        "targets": targets,
+    }
+
+
 READERS = {
     "v1": {
         "text": lambda: {
@@ -1391,6 +1405,10 @@ READERS = {
         "form": lambda: read_element_agent("runs/form", temperature=5.0),
         "form.acted": act_on_form,
         "comparisons": read_comparisons,
+    },
+    "v9": {
+        "island": lambda: score("runs/b"),
+        "island.resumed": read_island,
     },
 }
 """By format version and sample name; NAME.SUFFIX is another reader of NAME."""

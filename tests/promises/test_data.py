@@ -33,6 +33,7 @@ COMMITS = {
     "v6": "090eb897",
     "v7": "88865647",
     "v8": "3fac2711",
+    "v9": "5a6d7e55",
 }
 needs_postgres = pytest.mark.skipif(
     postgres.find_binaries() is None, reason="PostgreSQL is not installed"
