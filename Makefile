@@ -12,10 +12,6 @@ BENCH  ?= $(sort $(filter-out benchmarks/common/% %/__init__.py,$(wildcard bench
 PART   ?=
 ARGS   ?=
 
-# Releases 0.5 and 0.6 ran a quarter of the tests with SHARD=N.
-SHARD  ?=
-$(if $(SHARD),$(warning SHARD=$(SHARD) selects nothing any more, so all tests run; PART selects a package))
-
 .DEFAULT_GOAL := help
 .PHONY: help train tour test test-all test-campaigns test-mutations test-device lint format bench docs e2e installed constraints clean
 # Run targets serially, even under `make -j`: concurrent installs corrupt an environment.

@@ -6,8 +6,8 @@ The passes over the flags, in order:
 2. `translate_flag` rewrites the flags of other trainers.
 3. `_select_optimizer` and `_select_island` apply the flags that choose a section's
    class, and so decide which other flags exist. Help is printed at this point.
-4. `_set_fields` applies the other flags. Its `parse_options` rewrites released
-   spellings, dict entries and booleans, and leaves the rest to tyro.
+4. `_set_fields` applies the other flags. It rewrites stored names, `parse_options`
+   rewrites dict entries and booleans, and the rest is left to tyro.
 5. If `adapt` derives new defaults from the result, passes 3 and 4 apply the same flags
    to these defaults.
 6. `_check_optax_options` and `_choose_duration` check the result against the flags.
@@ -20,14 +20,14 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, NoReturn
 
-from jaxlab.config_json import to_json
+from jaxlab.config_json import rename_flag, to_json
 from jaxlab.errors import ConfigError
 from jaxlab.islands.config import ROUND_FIELDS, Island
 from jaxlab.models.gpt_config import GPT
 from jaxlab.models.gpt_sizes import EXECUTION_FIELDS
 from jaxlab.optimizers import Optax, OuterOptimizer, choose_optimizer, get_inner
 from jaxlab.system.auto import is_auto
-from jaxlab.system.flags import config_help, parse_options, rename_flag, take_option
+from jaxlab.system.flags import config_help, parse_options, take_option
 from jaxlab.system.flags.synonyms import translate_flag
 
 
@@ -153,7 +153,7 @@ def _select_island(pending: _Pending) -> _Pending:
 
 def _is_flag_for_rounds(flag: str) -> bool:
     """Returns whether an island's flag configures exchanges in rounds."""
-    name = rename_flag("--" + flag.removeprefix("--island."), Island)[2:]
+    name = rename_flag("--" + flag.removeprefix("--island."), Island())[2:]
     field = name.partition("=")[0].replace("-", "_").removeprefix("no_")
     return field in ROUND_FIELDS
 
@@ -191,7 +191,8 @@ def _set_fields(pending: _Pending, prog: str) -> Any:
     if not pending.flags:  # tyro is slow to import and to set up
         return pending.run
     named = _name_loggers(pending.run)
-    run = parse_options(type(named), pending.flags, prog, default=named)
+    flags = [rename_flag(flag, named) for flag in pending.flags]
+    run = parse_options(type(named), flags, prog, default=named)
     if named is pending.run:  # no logger was replaced
         return run
     loggers = pending.run.loggers

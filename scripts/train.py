@@ -3,7 +3,6 @@
 import sys
 
 from jaxlab.cli import run_main
-from jaxlab.commands.train import *  # noqa: F403
 from jaxlab.commands.train import main, with_default_config
 from jaxlab.system import allocator
 

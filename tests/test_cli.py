@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from jaxlab import cli, config
-from jaxlab.commands import COMMANDS, MODULES
+from jaxlab.commands import COMMANDS
 from jaxlab.errors import EXTRAS, explain_missing_module
 from jaxlab.system import allocator, package
 from jaxlab.system.flags import config_help
@@ -103,7 +103,7 @@ def log_to_pager(folder):
 
 @dataclass(frozen=True)
 class Distillation(Run):
-    batch: int = 3
+    batch_size: int = 3
     soft_weight: float = 0.5
     """weight of the teacher's targets"""
     own_teacher: Teacher = field(default_factory=Teacher)
@@ -189,19 +189,6 @@ def test_each_usual_flag_exists_in_a_shipped_config(train_help):
     usual = {f"--{path.replace('_', '-')}" for path in config_help.USUAL_FIELDS}
     assert usual <= find_flags(summaries)
     assert all(text in summaries for text in config_help.USUAL_FIELDS.values())
-
-
-@pytest.mark.parametrize("name", COMMANDS)
-def test_scripts_run_the_same_commands(name):
-    script = {"data": "prepare_data", "overlap": "overlap_report"}.get(name, name)
-    command = importlib.import_module(MODULES[name])
-    if name not in ("configs", "analyze", "doctor"):
-        spec = importlib.util.spec_from_file_location(
-            f"{name}_script", ROOT / f"scripts/{script}.py"
-        )
-        module = importlib.util.module_from_spec(spec)
-        spec.loader.exec_module(module)
-        assert module.main is command.main and module.run_main is cli.run_main
 
 
 @pytest.mark.parametrize(

@@ -136,7 +136,7 @@ from . import pairing
 from ..errors import UserError
 def f():
     from flax import linen
-    importlib.import_module("jaxlab._legacy.gossip").f()
+    importlib.import_module("jaxlab.optim.keys").f()
     import_module(name=".noloco", package=__package__)
     __import__("jaxlab.train")
 """
@@ -146,7 +146,7 @@ def f():
         "jaxlab.optim.pairing",
         "jaxlab.errors.UserError",
         "flax.linen",
-        "jaxlab._legacy.gossip",
+        "jaxlab.optim.keys",
         "jaxlab.optim.noloco",
         "jaxlab.train",
     }
@@ -295,9 +295,7 @@ def test_only_loaders_import_a_computed_name():
         if not isinstance(dynamic_import(node), ast.Constant | None)
     }
     assert loaders <= {
-        "jaxlab._moved.adapters",
-        "jaxlab._moved.aliases",
-        "jaxlab._moved.importer",
+        "jaxlab",
         "jaxlab.cli",
         "jaxlab.config_json",
         "jaxlab.health.supervisor.node.in_worker.jaxlab_standby",
@@ -353,9 +351,7 @@ LAYERS = [
     "config",
     "training",
     "inference rl train",
-    "_moved",
     "__main__ cli commands",
-    "_legacy",
 ]
 
 
@@ -364,30 +360,6 @@ def test_no_package_imports_from_a_higher_layer():
     graph = sibling_graphs()["jaxlab"]
     upward = [(a, b) for a in graph for b in graph[a] if layer[a] < layer[b]]
     assert not upward
-
-
-def test_at_most_six_modules_import_the_compatibility_layer():
-    importers = {
-        module_name(path)
-        for path in files("jaxlab")
-        if not within(module_name(path), "jaxlab._moved")
-        and "_moved" in path.read_text()
-        and any(within(name, "jaxlab._moved") for name in imported(path))
-    }
-    assert "jaxlab" in importers
-    assert len(importers) <= 6, importers
-
-
-def test_jaxlab_can_be_imported_again_with_its_old_names():
-    program = """
-import sys
-for _ in range(3):
-    import jaxlab.errors
-    assert jaxlab.errors.nearest
-    for name in [x for x in sys.modules if x.startswith("jaxlab")]:
-        del sys.modules[name]
-"""
-    subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=True)
 
 
 def loaded_by(*modules: str) -> dict[str, list[str]]:

@@ -29,7 +29,6 @@ from jaxlab.system.private_names import find_private
 from tests.support import ROOT
 
 OTHER_HOMES = (
-    "jaxlab/_legacy/mesh_patches.py",  # tested in promises/test_mesh_patches.py
     "jaxlab/health/supervisor/node/in_worker/sitecustomize.py",  # must import nothing
     "jaxlab/health/supervisor/node/in_worker/jaxlab_standby.py",  # likewise
     "jaxlab/cli.py",  # the name of a logger

@@ -34,9 +34,11 @@ from benchmarks.common import namespaces
 from benchmarks.common.report import print_report
 from benchmarks.noloco.support import clock
 from jaxlab import config
+from jaxlab._compat import use_compilation_cache
 from jaxlab.cli import run_main
 from jaxlab.errors import ConfigError
 from jaxlab.system.flags import parse_options
+from jaxlab.training.inputs import load_tokens
 
 ARMS = ("alone", "islands", "islands waiting", "noloco", "diloco", "dp")
 CASES = {
@@ -101,8 +103,8 @@ def serve(index: int, processes: int) -> None:
     from jaxlab.parallel.mesh import make_mesh
     from jaxlab.training import program
 
-    program.use_compilation_cache()
-    tokens = program.load_tokens(config.Data(), "stdlib")
+    use_compilation_cache()
+    tokens = load_tokens(config.Data(), "stdlib")
     text = data.train_batches(tokens.train, length=LENGTH, batch=BATCH_SIZE, seed=0)
 
     @functools.cache

@@ -25,6 +25,7 @@ from jaxlab.parallel.distributed import use_cpu_devices
 from jaxlab.parallel.mesh import make_mesh
 from jaxlab.system.flags import parse_options
 from jaxlab.training import program
+from jaxlab.training.inputs import load_tokens
 
 ARMS = ((1, "fixed"), (2, "fixed"), (2, "step"))
 """(pipeline stages, routing)."""
@@ -53,7 +54,7 @@ def train(stages: int, routing: Any, options: Options) -> dict[str, Any]:
         optimizer=config.NoLoCo(config.AdamW(lr=4e-3), every, routing=routing),
         mesh=config.MeshShape(replica=REPLICAS, stage=stages),
     )
-    tokens = program.load_tokens(run.data, run.data.corpus)
+    tokens = load_tokens(run.data, run.data.corpus)
     text = data.train_batches(tokens.train, length=LENGTH, batch=BATCH, seed=run.seed)
     held_out = data.eval_batches(
         tokens.eval, length=LENGTH, batch=128, limit=4, spread=False

@@ -52,6 +52,7 @@ from benchmarks.rl.support.evaluation import (
     summarize,
     summarize_gain,
 )
+from jaxlab._compat import use_compilation_cache
 from jaxlab.cli import run_main
 from jaxlab.config import AdamW, load, to_json
 from jaxlab.errors import ConfigError, UserError
@@ -66,7 +67,6 @@ from jaxlab.rl.envs.elements import hash_problem
 from jaxlab.rl.evaluation.evaluate import load_policy
 from jaxlab.rl.training.update import clone_policy
 from jaxlab.system.flags import parse_options
-from jaxlab.training.program import use_compilation_cache
 
 Arm = Literal[
     "shipped",

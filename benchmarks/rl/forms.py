@@ -47,15 +47,8 @@ from benchmarks.rl.support.form_env import DEPTHS, FormEnv, make_form
 from jaxlab.cli import run_main
 from jaxlab.config import AdamW, Checkpoint, to_json
 from jaxlab.errors import ConfigError, UserError
-from jaxlab.rl.config import (
-    FIRST_EVAL_SEED,
-    Cloning,
-    Curation,
-    Envs,
-    Objective,
-    RLRun,
-    Rollout,
-)
+from jaxlab.rl.config import Cloning, Curation, Envs, Objective, RLRun, Rollout
+from jaxlab.rl.seeds import FIRST_EVAL_SEED
 from jaxlab.system.flags import parse_options
 
 # Whatever needs jax is imported in functions, since each env host imports this module.

@@ -39,16 +39,9 @@ from benchmarks.rl.support.evaluation import cache_json, log, open_results
 from jaxlab.cli import run_main
 from jaxlab.config import AdamW, Optax
 from jaxlab.errors import ConfigError, UserError
-from jaxlab.rl.config import (
-    FIRST_EVAL_SEED,
-    Cloning,
-    Envs,
-    Objective,
-    PointerPolicy,
-    RLRun,
-    Rollout,
-)
+from jaxlab.rl.config import Cloning, Envs, Objective, PointerPolicy, RLRun, Rollout
 from jaxlab.rl.envs.wrappers.observations import resize_image
+from jaxlab.rl.seeds import FIRST_EVAL_SEED
 from jaxlab.system.flags import parse_options
 
 # jax and torch are imported in functions, since each env host imports this module.

@@ -27,7 +27,6 @@ import numpy as np
 
 from benchmarks.common.report import print_report
 from jaxlab.cli import run_main
-from jaxlab.rl import config
 from jaxlab.rl.envs.api import Action, Kind
 from jaxlab.rl.envs.web.adapters import selenium_paths
 from jaxlab.rl.envs.web.browser_pool import BROWSER_POOL
@@ -35,6 +34,7 @@ from jaxlab.rl.envs.web.cdp import Browser
 from jaxlab.rl.envs.web.miniwob import MiniWoBEnv
 from jaxlab.rl.envs.web.miniwob_tasks import TASKS
 from jaxlab.rl.evaluation import evaluate, report
+from jaxlab.rl.seeds import FIRST_EVAL_SEED
 from jaxlab.system.flags import parse_options
 
 TIMED_TASKS = ("click-button", "click-checkboxes", "enter-text", "login-user")
@@ -60,7 +60,7 @@ class Options:
 
 def measure_ceilings(options: Options) -> dict[str, Any]:
     """Returns the success rates of the experts and of a random policy."""
-    seeds = range(config.FIRST_EVAL_SEED, config.FIRST_EVAL_SEED + options.episodes)
+    seeds = range(FIRST_EVAL_SEED, FIRST_EVAL_SEED + options.episodes)
 
     def log_progress(episode: evaluate.Episode) -> None:
         if episode.seed == seeds[-1]:

@@ -1,7 +1,6 @@
 """Verified orbax checkpoints in folders and buckets, and frequent snapshots."""
 
 from jaxlab.checkpoint.manager import (
-    BEST_METRIC,
     Checkpoints,
     latest_description,
     list_steps,
@@ -10,6 +9,7 @@ from jaxlab.checkpoint.manager import (
     save,
 )
 from jaxlab.checkpoint.own_loop import resume
+from jaxlab.checkpoint.records import BEST_METRIC
 from jaxlab.checkpoint.snapshot import (
     Snapshots,
     latest_snapshot,

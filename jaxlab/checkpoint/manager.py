@@ -56,13 +56,11 @@ from jaxlab.checkpoint import (
     writer,
 )
 from jaxlab.checkpoint.layout import CorruptionError
-from jaxlab.checkpoint.leaves import leaf_types as leaf_types
-from jaxlab.checkpoint.records import BEST_METRIC as BEST_METRIC
-from jaxlab.checkpoint.records import Origin
+from jaxlab.checkpoint.records import BEST_METRIC, Origin
 from jaxlab.checkpoint.retention import Remaining, RetentionPolicy
 from jaxlab.errors import CheckpointError, ConfigError, UserError
 from jaxlab.parallel.multihost import all_gather_text, broadcast_from_process_0
-from jaxlab.storage import AnyPath, StorageError, as_path, require_local
+from jaxlab.storage import AnyPath, StorageError, as_path
 from jaxlab.system.files import absolute_path
 from jaxlab.system.logs import Sink, get_logger
 
@@ -82,8 +80,6 @@ class Checkpoints:
         root: the absolute path or the URL.
         read_only: if true, nothing in the folder is written, moved or removed.
         keep: the retention policy.
-        orbax: an `orbax.checkpoint.CheckpointManager` of a local folder, opened on
-            first use.
         damaged: steps whose folders cannot be restored, and were not moved away.
         writing: step of the most recently started save, or -1.
         steps: steps of the complete checkpoints.
@@ -104,7 +100,6 @@ class Checkpoints:
     root: AnyPath
     read_only: bool
     keep: RetentionPolicy
-    orbax: Any = None
     damaged: set[int] = dataclasses.field(default_factory=set)
     writing: int = -1
     steps: set[int] = dataclasses.field(default_factory=set)
@@ -217,35 +212,7 @@ def open_checkpoints(
             f"orbax_layout has no effect, as the checkpoints in {folder} have jaxlab's "
             "layout; choose an empty folder"
         )
-    manager.orbax = _LazyOrbaxManager(manager)
     return manager
-
-
-class _LazyOrbaxManager:
-    """Forwards to orbax's own manager, which is slow to import and seldom needed."""
-
-    def __init__(self, checkpoints: Checkpoints) -> None:
-        self._checkpoints = checkpoints
-        self._manager = None
-
-    def __getattr__(self, name: str) -> Any:
-        if name.startswith("_"):  # probes by `copy`, `inspect` and the like
-            raise AttributeError(name)
-        import orbax.checkpoint as ocp
-
-        checkpoints = self._checkpoints
-        checkpoints.wait()
-        if self._manager is None:
-            options = ocp.CheckpointManagerOptions(
-                create=False,
-                save_root_metadata=False,
-                preservation_policy=checkpoints.keep,
-            )
-            root = require_local(checkpoints.root, "orbax's manager")
-            self._manager = ocp.CheckpointManager(root, options=options)
-        elif not self._manager.is_saving_in_progress():
-            self._manager.reload()
-        return getattr(self._manager, name)
 
 
 def _reload(manager: Checkpoints) -> None:
@@ -484,13 +451,12 @@ def _make_record(
 ) -> tuple[leaves.FlatState, dict[str, Any]]:
     """Returns the leaves to write, and the contents of the description file."""
     flat = leaves.flatten(state)
-    stacked = replicas.stack(flat, description)
     record: dict[str, Any] = {
         "description": description or {},
         "metrics": metrics,
-        "leaves": leaves.describe_types(stacked),
+        "leaves": leaves.describe_types(flat),
     }
-    if weak := leaves.list_weak(stacked):
+    if weak := leaves.list_weak(flat):
         record["weak"] = weak
     if aliases := shared_variables.list_aliases(state, flat):
         record["aliases"] = {alias: [x.name, x.path] for alias, x in aliases.items()}
@@ -499,7 +465,7 @@ def _make_record(
         if changes := drift.describe(initial.flat, flat, changed):
             record["drift"] = changes._asdict()
         _warn_once(manager, "drift", matching.predict_rejection(initial, record))
-    return stacked, record
+    return flat, record
 
 
 def _plan_files(

@@ -6,6 +6,7 @@ from typing import Any, NamedTuple, SupportsIndex
 import jax
 
 from jaxlab.checkpoint import layout, leaves, manager, ranking, records
+from jaxlab.checkpoint.records import BEST_METRIC
 from jaxlab.errors import CheckpointError, ConfigError
 from jaxlab.parallel.multihost import broadcast_from_process_0
 from jaxlab.storage import AnyPath
@@ -77,7 +78,7 @@ class Saver:
 
     def _is_among_best(self, metrics: Mapping[str, Any] | None) -> bool:
         keep = self.checkpoints.keep
-        if not (keep.best and metrics and manager.BEST_METRIC in metrics):
+        if not (keep.best and metrics and BEST_METRIC in metrics):
             return False
         loss = records.find_loss(records.encode_metrics(metrics))
         return broadcast_from_process_0(

@@ -3,10 +3,10 @@
 `Replicas` are stored like any other node, and come back also where the target has one
 model's array.
 
-The arrays of the released form `stacked=False` count as replicated over the mesh axis
-`replica`, although each replica has values of its own. They are stored with a leading
-replica axis, as a stacked state is. Such a state is recognized by the fields of its
-optimizer, which can never change.
+Bare arrays with a leading replica axis are restored in the same way. jaxlab 0.5 to 0.9
+also stored them for a state without that axis, and then even for the arrays that all
+replicas share. A state of replicas is recognized by the fields of its optimizer, which
+can never change.
 """
 
 import re
@@ -14,7 +14,6 @@ from collections.abc import Mapping
 from typing import Any
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
@@ -31,40 +30,6 @@ _UNSENT = re.compile(r"(^|/)unsent/\d+(/|$)")
 """Gossip's state for one neighbor. Their number depends on that of the replicas."""
 _EXPECTED_PARAMS = re.compile(r"(^|/)expected_params(/|$)")
 """A part of gossip's state that jaxlab 0.4 lacked. Infinity stands for unknown."""
-
-
-def stack(state: FlatState, description: Mapping[str, Any] | None) -> FlatState:
-    """Adds a leading replica axis to a state of the form `stacked=False`.
-
-    In that form, each replica has its own values in arrays that JAX takes to be
-    replicated. Without the axis, only one replica's values would be saved. Any other
-    state is returned unchanged, and so is a state whose `description` has the key
-    "replicas".
-    """
-    # The trainer records its replicas. An island's mesh may have the axis without any.
-    if "replicas" in (description or {}):
-        return state
-    marker = next((x.value for x in state.leaves if _MARKER.search(x.name)), None)
-    if not isinstance(marker, jax.Array) or marker.ndim:
-        return state
-    mesh = _get_mesh(marker)
-    if mesh is None or mesh.shape.get(AXIS, 1) == 1:
-        return state
-    own = {
-        i: leaf.value
-        for i, leaf in enumerate(state.leaves)
-        if isinstance(leaf.value, jax.Array)
-        and _get_mesh(leaf.value) == mesh
-        and AXIS not in jax.tree.leaves(_get_spec(leaf.value))
-    }
-    shardings = {i: _add_axis(mesh, x) for i, x in own.items()}
-    broadcast = jax.jit(_broadcast, static_argnums=1, out_shardings=shardings)
-    stacked = broadcast(own, mesh.shape[AXIS])
-    leaves = [
-        leaf._replace(value=stacked.get(i, leaf.value))
-        for i, leaf in enumerate(state.leaves)
-    ]
-    return state._replace(leaves=leaves)
 
 
 def adapt(
@@ -84,10 +49,9 @@ def adapt(
     Returns:
         The values to use in place of `target`, `stored` and `read`.
     """
-    has_boxes = any(_is_boxed(name) and _MARKER.search(name) for name in stored)
     target = _box_target(target, stored)
     stored, read = _box_stored(target, stored, read)
-    return target, *_adapt_unstacked(target, stored, read, log, has_boxes)
+    return target, *_adapt_unstacked(target, stored, read, log)
 
 
 def _is_boxed(name: str) -> bool:
@@ -99,28 +63,56 @@ def _name_boxed(name: str) -> str:
 
 
 def _box_target(target: FlatState, stored: Mapping[str, str]) -> FlatState:
-    """Changes a target's arrays into `Replicas` where the checkpoint has `Replicas`.
+    """Changes a target's arrays into `Replicas` where the checkpoint has replicas.
 
     Each such array gets a leading axis whose size is the stored number of replicas.
     """
     names = {x.name for x in target.leaves}
-    plain = {x for x in names - stored.keys() if _name_boxed(x) in stored}
-    if not plain:
+    missing = names - stored.keys()
+    types = {x: stored[_name_boxed(x)] for x in missing if _name_boxed(x) in stored}
+    if _has_optimizer(target):
+        bare = _list_stacked(target, stored) - _list_shared(names)
+        types |= {name: stored[name] for name in bare}
+    if not types:
         return target
-    count = _parse_shape(stored[_name_boxed(min(plain))])[0]
-    # Another number of replicas may have more neighbors than were stored.
-    plain |= {x for x in names - stored.keys() if _UNSENT.search(x)}
+    count = _parse_shape(types[min(types)])[0]
+    # Gossip's state may have more arrays than were stored, as for more neighbors.
+    added = {x for x in missing if _UNSENT.search(x) or _EXPECTED_PARAMS.search(x)}
+    plain = types.keys() | added
     mesh = _choose_mesh(target, count)
 
     def add_axis(leaf: Leaf) -> Any:
         if leaf.name not in plain:
             return leaf.value
         if not hasattr(leaf.value, "dtype"):  # a Python number has become an array
-            dtype, _ = parse_leaf_type(stored[_name_boxed(leaf.name)])
+            dtype, _ = parse_leaf_type(types[leaf.name])
             leaf = leaf._replace(value=jax.ShapeDtypeStruct((), dtype))
         return box(_widen(leaf, count, mesh).value)
 
     return flatten(target.unflatten(list(map(add_axis, target.leaves))))
+
+
+def _has_optimizer(target: FlatState) -> bool:
+    """Returns whether a target has the replicas' optimizer, and not only a model."""
+    return any(_MARKER.search(x.name) for x in target.leaves)
+
+
+def _list_stacked(target: FlatState, stored: Mapping[str, str]) -> set[str]:
+    """Returns the names of the arrays that have a replica axis only in `stored`."""
+    wanted = describe_types(target)
+    count = _count_replicas(stored)
+    return {
+        name
+        for name in wanted.keys() & stored.keys()
+        if _parse_shape(stored[name]) == (count, *_parse_shape(wanted[name]))
+    }
+
+
+def _list_shared(names: set[str]) -> set[str]:
+    """Returns the names of the optimizer's arrays that all replicas share."""
+    markers = filter(_MARKER.search, names)
+    prefixes = [name.rpartition("replica_std")[0] for name in markers]
+    return {prefix + field for prefix in prefixes for field in ("count", "key")}
 
 
 def _box_stored(
@@ -146,48 +138,38 @@ def _box_stored(
 
 
 def _adapt_unstacked(
-    target: FlatState, stored: Mapping[str, str], read: Read, log: Sink, has_boxes: bool
+    target: FlatState, stored: Mapping[str, str], read: Read, log: Sink
 ) -> tuple[dict[str, str], Read]:
     """Adapts a checkpoint's types and reader to a target without a replica axis.
 
     If a stored array has a leading replica axis that the target's array lacks, the
-    reader puts each replica's values on that replica's devices. Without a mesh for the
-    replicas, the reader returns the first replica's values and logs that. The parts of
-    gossip's state that were not stored get their initial values.
-
-    `has_boxes` is whether the optimizer's state was stored as `Replicas`.
+    reader returns the first replica's values. The parts of gossip's state that were not
+    stored get their initial values.
 
     Returns:
         The values to use in place of `stored` and `read`.
     """
     wanted = describe_types(target)
     count = _count_replicas(stored)
-    stacked = {
-        name
-        for name in wanted.keys() & stored.keys()
-        if _parse_shape(stored[name]) == (count, *_parse_shape(wanted[name]))
-    }
+    stacked = _list_stacked(target, stored)
     types = {k: _drop_axis(v) if k in stacked else v for k, v in stored.items()}
-    may_resize = has_boxes or bool(stacked)
+    may_resize = any(_is_boxed(name) and _MARKER.search(name) for name in stored)
     initial = _list_initial_values(wanted, stored, may_resize)
     types |= {name: wanted[name] for name in initial}
     if may_resize:
         types = {k: v for k, v in types.items() if k in wanted or not _UNSENT.search(k)}
-    mesh = _choose_mesh(target, count) if stacked else None
 
     def read_adapted(requests: list[Leaf]) -> list[Any]:
-        if stacked and mesh is None and count > 1:
+        if stacked and count > 1 and not _has_optimizer(target):
             log(f"the checkpoint has {count} replicas; continuing from the first")
         present = [x for x in requests if x.name not in initial]
-        widened = [_widen(x, count, mesh) if x.name in stacked else x for x in present]
+        widened = [_widen(x, count, None) if x.name in stacked else x for x in present]
         names = [x.name for x in present]
         values = dict(zip(names, read(widened) if widened else [], strict=True))
-        if mesh is not None:
-            values |= _unstack({name: values[name] for name in stacked}, mesh)
         for name, _, request in requests:
             if name in initial:
                 values[name] = _fill(request, initial[name])
-            elif name in stacked and mesh is None:
+            elif name in stacked:
                 values[name] = place_array(values[name][0, ...], request.sharding)
         return [values[x.name] for x in requests]
 
@@ -224,8 +206,8 @@ def _list_initial_values(
 
 def _choose_mesh(target: FlatState, count: int) -> Mesh | None:
     """Returns a mesh for the replicas: the target's, or `replicate_step`'s default."""
-    if not any(_MARKER.search(x.name) for x in target.leaves):
-        return None  # only a model is wanted
+    if not _has_optimizer(target):
+        return None
     meshes = (_get_mesh(x.value) for x in target.leaves)
     mesh = next((x for x in meshes if x is not None), None)
     if mesh is not None and (AXIS in mesh.shape or _is_sharded(target)):
@@ -254,26 +236,6 @@ def _widen(request: Leaf, count: int, mesh: Mesh | None) -> Leaf:
     sharding = None if mesh is None else _add_axis(mesh, x)
     value = jax.ShapeDtypeStruct((count, *x.shape), x.dtype, sharding=sharding)
     return request._replace(value=value)
-
-
-def _broadcast(arrays: dict[int, jax.Array], count: int) -> dict[int, jax.Array]:
-    """Adds a leading axis. Once it is sharded, each device has taken its own values."""
-    return {i: jnp.broadcast_to(x, (count, *x.shape)) for i, x in arrays.items()}
-
-
-def _unstack(arrays: dict[str, jax.Array], mesh: Mesh) -> dict[str, jax.Array]:
-    take_own = jax.shard_map(
-        lambda arrays: {name: x[0] for name, x in arrays.items()},
-        mesh=mesh,
-        in_specs=PartitionSpec(AXIS),
-        out_specs=PartitionSpec(),
-        axis_names={AXIS},
-        check_vma=False,  # the replicas' values do differ
-    )
-    shardings = {
-        name: _shard_like(x, mesh, _get_spec(x)[1:]) for name, x in arrays.items()
-    }
-    return jax.jit(take_own, out_shardings=shardings, donate_argnums=0)(arrays)
 
 
 def _fill(request: jax.ShapeDtypeStruct, value: float) -> Any:

@@ -5,7 +5,6 @@ import copy
 import dataclasses
 import itertools
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any
 
 from jaxlab.checkpoint import layout, records
 from jaxlab.errors import UserError
@@ -71,11 +70,6 @@ class RetentionPolicy:
         """Returns those of the steps that are kept for their loss."""
         scored = [s for s in steps if s in self.losses]
         return sorted(scored, key=lambda s: (self.losses[s], -s))[: self.best]
-
-    def should_preserve(self, checkpoints: Any, *, context: Any = None) -> list[bool]:
-        """Returns whether to keep each record (by `.step`), as an orbax policy does."""
-        kept = self.select(c.step for c in checkpoints)
-        return [c.step in kept for c in checkpoints]
 
 
 def remove_expired(

@@ -179,7 +179,7 @@ class Snapshots:
         flat = leaves.flatten(state)
         aliases = shared_variables.list_aliases(state, flat)
         copies = [x._replace(name=alias) for alias, x in aliases.items()]
-        flat = replicas.stack(flat._replace(leaves=flat.leaves + copies), description)
+        flat = flat._replace(leaves=flat.leaves + copies)
         on_host = self._copy_to_host(flat.leaves)
         types = leaves.describe_types(flat)
         header = Header(description or {}, types, (), leaves.list_weak(flat))

@@ -27,9 +27,7 @@ class Options(Envs):
 
 def _load_defaults(name: str) -> Options:
     """Returns the options for an environment's id, or for a config."""
-    if not name.endswith((".py", ".json")) and name not in shipped_configs(
-        aliases=True
-    ):
+    if not name.endswith((".py", ".json")) and name not in shipped_configs():
         return Options(id=name, tasks=("task",))
     run = config.load(name)
     if not isinstance(run, RLRun):

@@ -25,6 +25,7 @@ from jaxlab.commands import _overlap_tune
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.parallel import mesh_config
 from jaxlab.system.flags import parse_options, program_name
+from jaxlab.training.inputs import resolve_init
 
 if TYPE_CHECKING:
     import jax
@@ -348,12 +349,11 @@ def main(arguments: list[str]) -> None:
     import jax
 
     from jaxlab.overlap.analysis import aot
-    from jaxlab.training import program
 
     # The report identifies collectives by their stacks, even if a job turns those off.
     jax.config.update("jax_traceback_in_locations_limit", STACK_FRAMES)
     target = options.target
-    run = program.resolve_init(options)
+    run = resolve_init(options)
     mesh = open_mesh(target, run.mesh)
     if mesh.shape["tensor"] == 1:
         raise ConfigError(

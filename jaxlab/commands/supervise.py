@@ -30,10 +30,6 @@ from jaxlab.system.flags import parse_options, program_name
 from jaxlab.system.host_devices import SlotDevices
 from jaxlab.system.package import jaxlab_command
 
-# Earlier releases offered these two names.
-Sizes = tuple[int, ...]
-ExtraArgs = Callable[[int], Sequence[str]]
-
 PlanSizes = Callable[[SlotDevices], dict[int, list[str]]]
 STOP_SIGNALS = (SIGTERM, SIGINT, SIGHUP, SIGUSR1, SIGUSR2)
 """Signals that request a graceful stop."""

@@ -14,9 +14,10 @@ from .detectors.step_times.anomalies import (
 )
 from .detectors.step_times.times import Finding, StepTimes
 from .detectors.straggler import detect_slow, init_slow, update_slow
-from .measurement.link_probe import ppermute_probe, tcp_probe
+from .measurement.link_probe import ppermute_probe
 from .measurement.profiler import sample_profile
 from .measurement.recorder import Recorder, instrument, watch
+from .measurement.socket_probe import tcp_probe
 from .planning.pairing import measure_pairing, plan_pairs
 from .planning.topology import plan_mesh, plan_order, ring_cost
 from .standby import wait_in_standby

@@ -11,7 +11,7 @@ import jax
 import numpy as np
 
 from jaxlab.checkpoint import shards
-from jaxlab.checkpoint.manager import leaf_types
+from jaxlab.checkpoint.leaves import leaf_types
 from jaxlab.islands import clock
 from jaxlab.islands.clock import Progress
 from jaxlab.islands.membership.profiles import Profile

@@ -37,4 +37,4 @@ def listed_configs(options: Mapping[str, Any]) -> Sequence[str]:
 
 def unlisted_configs(options: Mapping[str, Any]) -> set[str]:
     """Returns the names of the other shipped configs, which a study may still use."""
-    return set(shipped_configs(aliases=True)) - set(listed_configs(options))
+    return set(shipped_configs()) - set(listed_configs(options))

@@ -48,7 +48,7 @@ def read(context: Context, path: str, offset: int = 0, length: int = 1800) -> Re
         length: number of characters, at most 16000.
     """
     stem = path.removeprefix("configs/").removesuffix(".py")
-    bundled = shipped_configs(aliases=True).get(stem)
+    bundled = shipped_configs().get(stem)
     in_workspace = context.workspace.exists(path)
     if bundled and not in_workspace:
         text = bundled.read_text()

@@ -20,8 +20,6 @@ import sys
 from collections.abc import Callable
 from typing import Any, ClassVar, TypeVar
 
-from jaxlab.system.fields import list_fields
-
 T = TypeVar("T")
 
 MARKS = "_auto_numbers"
@@ -84,7 +82,7 @@ def unmark(value: object) -> Any:
 def attach_marks(config: Any) -> Any:
     """Returns a copy with `auto` around each marked value, as a parser's defaults."""
     defaults = copy.copy(config)
-    for field in list_fields(config):
+    for field in dataclasses.fields(config):
         value: Any = getattr(config, field.name, None)
         if dataclasses.is_dataclass(type(value)):
             object.__setattr__(defaults, field.name, attach_marks(value))
@@ -95,7 +93,7 @@ def attach_marks(config: Any) -> Any:
 
 def find_auto_defaults(cls: type) -> dict[str, Any]:
     """Returns the default of each `auto_field` of a dataclass."""
-    return {x.name: x.default for x in list_fields(cls) if _AUTO in x.metadata}
+    return {x.name: x.default for x in dataclasses.fields(cls) if _AUTO in x.metadata}
 
 
 class _InitSignature:
@@ -187,7 +185,7 @@ def _mark_copied_numbers(
 def _detach_marks(config: Any) -> None:
     """Replaces each value from `auto` by the plain one, and records its mark."""
     numbers = dict(getattr(config, MARKS, {}))
-    for field in list_fields(config):
+    for field in dataclasses.fields(config):
         value = getattr(config, field.name, None)
         if _is_marked(value):
             object.__setattr__(config, field.name, _to_held(value))

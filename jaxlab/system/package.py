@@ -8,21 +8,16 @@ from jaxlab.errors import ConfigError, suggest_name
 from jaxlab.system.files import normalize_path
 
 PACKAGE = Path(__file__).resolve().parents[1]
-ALIASES = {"gui_teach": "gui_pix_explore", "gui_teach_web": "gui_miniwob_explore"}
-"""Released to standard name, for the shipped configs."""
 
 
-def shipped_configs(aliases: bool = False) -> dict[str, Path]:
+def shipped_configs() -> dict[str, Path]:
     """Returns the paths of the bundled configs, by name.
 
     They are inside an installed package, and next to the package in a checkout.
-    With `aliases`, a renamed config also appears under its released name.
     """
     inside = PACKAGE / "configs"
     folder = inside if inside.is_dir() else PACKAGE.parent / "configs"
     paths = {path.stem: path for path in folder.glob("*.py")}
-    if aliases:
-        paths |= {old: paths[new] for old, new in ALIASES.items() if new in paths}
     return dict(sorted(paths.items()))
 
 
@@ -35,9 +30,7 @@ def find_config(name: str | Path) -> Path:
     for file in (path, Path(f"{path}.py")):
         if file.is_file():
             return file
-    shipped = (
-        shipped_configs(aliases=True) if str(path.parent) in (".", "configs") else {}
-    )
+    shipped = shipped_configs() if str(path.parent) in (".", "configs") else {}
     stem = path.name.removesuffix(".py")
     if file := shipped.get(stem):
         return file

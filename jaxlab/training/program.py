@@ -17,7 +17,6 @@ from jax.sharding import Mesh
 
 from jaxlab import config
 from jaxlab._compat import cpu_compiler_options
-from jaxlab._compat import use_compilation_cache as use_compilation_cache
 from jaxlab.core import lora
 from jaxlab.core.model import (
     Model,
@@ -41,8 +40,6 @@ from jaxlab.strategies.base import EvalFn, StepFn, Strategy
 from jaxlab.strategies.pipeline_parallel import Route
 from jaxlab.training.elastic import choose_mesh_shape
 from jaxlab.training.inputs import checks
-from jaxlab.training.inputs import load_tokens as load_tokens
-from jaxlab.training.inputs import resolve_init as resolve_init
 from jaxlab.training.state_plan import StatePlan, plan_state
 
 CPU_MICRO_BATCH_TOKENS = 1024

@@ -14,6 +14,7 @@ from jax.tree_util import KeyPath
 
 from jaxlab import checkpoint, config
 from jaxlab.checkpoint import manager, snapshot
+from jaxlab.checkpoint.leaves import leaf_types
 from jaxlab.config_json import to_checkpoint_json
 from jaxlab.core import lora
 from jaxlab.core.model import SupportsPretrained, implements
@@ -181,7 +182,7 @@ def _read_converted(
     abstract = to_checkpoint(program, program.abstract)
     out = program.run.out
     replicas = program.outer["axis_size"] if program.outer else None
-    wanted = warm_start.parse_layout(manager.leaf_types(abstract), replicas)
+    wanted = warm_start.parse_layout(leaf_types(abstract), replicas)
     same_weights = stored.weights == wanted.weights  # if not, `read` raises
     if same_weights and first_moment.is_only_difference(stored.inner, wanted.inner):
         read = first_moment.adapt_reader(read, stored.inner > wanted.inner)

@@ -18,7 +18,8 @@ import jax.numpy as jnp
 
 from jaxlab import config, storage
 from jaxlab.checkpoint import layout, records
-from jaxlab.checkpoint.manager import BEST_METRIC, read_description
+from jaxlab.checkpoint.manager import read_description
+from jaxlab.checkpoint.records import BEST_METRIC
 from jaxlab.config_json import to_json
 from jaxlab.core.lora import weight_name
 from jaxlab.data.tokenizer import byte_tokenizer, load_tokenizer

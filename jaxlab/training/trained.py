@@ -17,7 +17,7 @@ from jaxlab.errors import UserError
 from jaxlab.storage import AnyPath, as_path, is_url
 from jaxlab.system import logs
 from jaxlab.training import saved_run
-from jaxlab.training.program import load_tokens
+from jaxlab.training.inputs import load_tokens
 from jaxlab.training.restore import RestoredWeights, restore_weights
 
 logger = logs.get_logger(__name__)

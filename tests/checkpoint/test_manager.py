@@ -321,10 +321,10 @@ def test_keys_numpy_and_empty_arrays_are_restored(tmp_path):
         save(manager, 1, state, {})
         state["numpy"] += 1  # too late to reach the checkpoint
         restored, _ = restore(manager, state, description={})
-        assert manager.orbax.latest_step() == 1
-        assert {"state", "description"} <= set(manager.orbax.item_metadata(1).keys())
         save(manager, 2, state, {})
-        assert list(manager.orbax.all_steps()) == [1, 2]
+    orbax = ocp.CheckpointManager(tmp_path)
+    assert {"state", "description"} <= set(orbax.item_metadata(1).keys())
+    assert list(orbax.all_steps()) == [1, 2]
     assert (restored["key"] == state["key"]).all() and restored["flag"]
     assert restored["numpy"].tolist() == [0, 1, 2] and restored["empty"].shape == (0, 4)
 

@@ -1,4 +1,4 @@
-"""Runs `jaxlab overlap` end to end, through scripts/overlap_report.py."""
+"""Runs `jaxlab overlap` end to end."""
 
 import importlib.util
 import json
@@ -23,7 +23,7 @@ SMALL = (
 
 def start(*arguments: str) -> subprocess.Popen:
     return subprocess.Popen(
-        [sys.executable, str(ROOT / "scripts/overlap_report.py"), *arguments],
+        [sys.executable, "-m", "jaxlab", "overlap", *arguments],
         cwd=ROOT,
         env=os.environ | {"PYTHONPATH": str(ROOT)},
         stdout=subprocess.PIPE,
@@ -115,7 +115,7 @@ TINY = str(ROOT / "configs/gpt_tiny.py")
 @pytest.mark.slow
 def test_script_without_arguments_prints_its_usage():
     code, line = run_failing()
-    assert code == 2 and "usage: scripts/overlap_report.py CONFIG" in line
+    assert code == 2 and "usage: jaxlab overlap CONFIG" in line
 
 
 @pytest.mark.slow

@@ -60,7 +60,7 @@ def test_invalid_autonomy_is_rejected(tmp_path):
     """Runs in a subprocess, since beartype would otherwise reject the value first."""
     argv = ["run", "q", "--autonomy", "none", "--workspace", str(tmp_path / "ws")]
     process = subprocess.run(
-        [sys.executable, ROOT / "scripts/research.py", *argv],
+        [sys.executable, "-m", "jaxlab", "research", *argv],
         env={**os.environ, "PYTHONPATH": str(ROOT)},
         capture_output=True,
         text=True,

@@ -1,7 +1,6 @@
 """Tests the options and one-line errors of `jaxlab supervise`."""
 
 import dataclasses
-import importlib.util
 import json
 import subprocess
 import sys
@@ -11,33 +10,26 @@ import pytest
 
 from jaxlab.cli import run_main
 from jaxlab.commands import supervise as command
-from jaxlab.commands.supervise import _plan_elasticity
+from jaxlab.commands.supervise import _plan_elasticity, main
 from jaxlab.health.steer import SteerConfig
 from jaxlab.health.supervisor.reporting import event_log
 from jaxlab.health.types import DetectConfig
-from jaxlab.system.fields import list_fields
 from jaxlab.system.host_devices import SlotDevices
 from tests.support import ROOT
 
-SCRIPT = ROOT / "scripts/supervise.py"
 RUN = ["python", "scripts/train.py", "configs/gpt_tiny.py"]
 THIRDS = ["--grad-accum-steps", "3"]
 
 
 @pytest.fixture
 def supervise(tmp_path, monkeypatch, capsys):
-    """Runs the script in an empty folder; returns exit code, stdout and error lines."""
+    """Runs `main` in an empty folder; returns exit code, stdout and error lines."""
     (tmp_path / "configs").symlink_to(ROOT / "configs")
     monkeypatch.chdir(tmp_path)
-    spec = importlib.util.spec_from_file_location("script", SCRIPT)
-    assert spec and spec.loader
-    script = importlib.util.module_from_spec(spec)
-    monkeypatch.setitem(sys.modules, "script", script)
-    spec.loader.exec_module(script)
 
     def call(*args):
         with pytest.raises(SystemExit) as end:
-            run_main(script.main, args)
+            run_main(main, args)
         output, errors = capsys.readouterr()
         return end.value.code or 0, output, errors.splitlines()
 
@@ -126,7 +118,7 @@ def test_other_programs_are_not_mistaken_for_jaxlab_train(tmp_path, monkeypatch)
     own = tmp_path / "scripts/train.py"
     own.parent.mkdir()
     own.write_text("from jaxlab.health.worker import monitor")
-    scripts = [str(own), "src/train.py", "pretrain.py", "scripts/pretrain.py"]
+    scripts = [str(own), "src/train.py", "pretrain.py", "-m", "jaxlab", "pretrain"]
     for name in scripts:
         assert _plan_elasticity(["python", name, "base.yml", "x=1"], 3)[1] is None
     monkeypatch.chdir(ROOT)
@@ -144,7 +136,7 @@ def test_other_programs_are_not_mistaken_for_jaxlab_train(tmp_path, monkeypatch)
 
 @pytest.mark.slow
 def test_help_names_every_option():
-    command = [sys.executable, str(SCRIPT), "--help"]
+    command = [sys.executable, "-m", "jaxlab", "supervise", "--help"]
     output = subprocess.check_output(command, text=True, timeout=600, cwd=ROOT)
     names = "local hosts ray nproc launch health address port sizes"
     names += " min-processes connect-timeout"
@@ -154,7 +146,7 @@ def test_help_names_every_option():
 
 def test_all_limits_are_options(supervise):
     code, output, _ = supervise("limits")
-    fields = [f"detect.{f.name}" for f in list_fields(DetectConfig)]
+    fields = [f"detect.{f.name}" for f in dataclasses.fields(DetectConfig)]
     fields += [f"recovery.{f.name}" for f in dataclasses.fields(SteerConfig)]
     assert code == 0
     assert [f for f in fields if f"--{f.replace('_', '-')} " not in output] == []

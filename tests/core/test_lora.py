@@ -38,7 +38,8 @@ from jaxlab.models import hf
 from jaxlab.parallel.mesh import make_mesh
 from jaxlab.train import train
 from jaxlab.training import restore, run_info, trained
-from jaxlab.training.program import build_program, resolve_init
+from jaxlab.training.inputs import resolve_init
+from jaxlab.training.program import build_program
 from tests.models.support.gpt import make_model
 from tests.support.cases import campaign, slow_after
 from tests.support.runs import losses, tiny, write_corpus

@@ -625,7 +625,7 @@ def test_unclosed_prefetch_does_not_block_exit():
 
 @pytest.mark.slow
 def test_the_script_prepares_and_reports(corpus, cache):
-    command = ["scripts/prepare_data.py", corpus, "--cache", cache, "--verify"]
+    command = ["-m", "jaxlab", "data", corpus, "--cache", cache, "--verify"]
     result = run(*command, "--eval-fraction", "0.3")
     assert (result.returncode, result.stderr) == (0, "")
     folder, train, held_out, vocabulary, start, files = result.stdout.splitlines()
@@ -655,6 +655,6 @@ def test_the_script_prepares_and_reports(corpus, cache):
     ],
 )
 def test_script_errors_are_one_line(cache, arguments, code, reason):
-    result = run("scripts/prepare_data.py", *arguments, "--cache", cache)
+    result = run("-m", "jaxlab", "data", *arguments, "--cache", cache)
     assert (result.returncode, result.stdout) == (code, "")
     assert len(result.stderr.splitlines()) == 1 and reason in result.stderr

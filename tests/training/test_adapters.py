@@ -17,7 +17,8 @@ from jaxlab.data.tokenizer import to_hf_tokenizer
 from jaxlab.errors import UserError
 from jaxlab.models import hf
 from jaxlab.training import load_trained, restore
-from jaxlab.training.program import build_program, resolve_init
+from jaxlab.training.inputs import resolve_init
+from jaxlab.training.program import build_program
 from tests.models.support.gpt import make_model
 from tests.models.support.hf import mock_hub as mock_hub
 from tests.models.support.hf import torch_logits

@@ -13,7 +13,6 @@ import pytest
 
 from jaxlab import checkpoint, config, data
 from jaxlab.system import logs
-from jaxlab.system.fields import list_fields
 from jaxlab.training import restore, run_info
 from jaxlab.training.inputs import provenance
 from jaxlab.training.loop import evaluator, setup
@@ -156,7 +155,7 @@ def test_resumed_run_of_0_8_keeps_its_files_and_rows(
     tmp_path, kind, stored_batches, count
 ):
     run = make_run(tmp_path, model=Pair(), batch_size=16)
-    run = kind(**{x.name: getattr(run, x.name) for x in list_fields(run)})
+    run = kind(**{x.name: getattr(run, x.name) for x in dataclasses.fields(run)})
     began, _ = start(run, grad_accum_steps=2)
     out = Path(run.out)
     with edit_json(out / "config.json") as stored:

@@ -20,7 +20,6 @@ import pytest
 from jaxlab import checkpoint, config
 from jaxlab.errors import UserError
 from jaxlab.system import logs
-from jaxlab.system.fields import list_fields
 from jaxlab.train import train
 from jaxlab.training import restore, run_info
 from jaxlab.training.fit.footprint import abstract_batch, has_segments
@@ -45,7 +44,9 @@ PATHS = {
 
 
 def test_every_field_has_a_row():
-    names = {f"{k}.{x.name}" for k, cls in SECTIONS.items() for x in list_fields(cls)}
+    names = {
+        f"{k}.{x.name}" for k, cls in SECTIONS.items() for x in dataclasses.fields(cls)
+    }
     defaults = config.Run(island=config.Island())
     sections = {k for k, x in vars(defaults).items() if dataclasses.is_dataclass(x)}
     assert names - {f"Run.{name}" for name in sections} - {"GPT.scales"} == ROWS.keys()

@@ -192,8 +192,8 @@ def supervise(spec: dict[str, Any]) -> int:
     def start(name: str) -> None:
         argv = ["agent", "--keys", str(folder / "agent.key"), "--host", name]
         argv += ["--address", spec["hosts"][name], "--folder", str(folder)]
-        script = str(ROOT / "scripts/supervise.py")
-        command_line = ["ip", "netns", "exec", name, sys.executable, script, *argv]
+        supervise = sys.executable, "-m", "jaxlab", "supervise"
+        command_line = ["ip", "netns", "exec", name, *supervise, *argv]
         quiet: Any = dict(stdin=subprocess.DEVNULL, start_new_session=True)
         agents.append(subprocess.Popen(command_line, **quiet))
 

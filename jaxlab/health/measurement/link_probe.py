@@ -21,11 +21,6 @@ from jax.experimental import multihost_utils
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from jaxlab.health.measurement.socket_probe import Address as Address
-from jaxlab.health.measurement.socket_probe import Listener as Listener
-from jaxlab.health.measurement.socket_probe import tcp_listener as tcp_listener
-from jaxlab.health.measurement.socket_probe import tcp_probe as tcp_probe
-
 Round = tuple[tuple[int, int], ...]  # (source, destination), each rank at most once
 
 

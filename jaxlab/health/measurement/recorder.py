@@ -23,7 +23,6 @@ import collections
 import contextlib
 import dataclasses
 import functools
-import gc
 import itertools
 import math
 import queue
@@ -164,15 +163,6 @@ class Recorder:
             yield
         finally:
             self._set_phase(before)
-
-    @contextlib.contextmanager
-    def record_gc_pauses(self) -> Iterator[None]:
-        """Records Python's full garbage collections within the block as pauses."""
-        gc.callbacks.append(self.on_gc)
-        try:
-            yield
-        finally:
-            gc.callbacks.remove(self.on_gc)
 
     def on_gc(self, gc_phase: str, info: dict[str, int]) -> None:
         """Records a full collection as a pause; takes a `gc` callback's arguments."""

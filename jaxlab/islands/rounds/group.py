@@ -12,7 +12,7 @@ import jax
 import jax.numpy as jnp
 
 from jaxlab.checkpoint import shards
-from jaxlab.checkpoint.manager import leaf_types
+from jaxlab.checkpoint.leaves import leaf_types
 from jaxlab.errors import UserError
 from jaxlab.islands import bootstrap, clock
 from jaxlab.islands.clock import Progress

@@ -19,7 +19,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxlab.checkpoint import shards
-from jaxlab.checkpoint.manager import leaf_types
+from jaxlab.checkpoint.leaves import leaf_types
 from jaxlab.parallel.multihost import broadcast_bytes
 
 

@@ -25,7 +25,6 @@ class Role(enum.Enum):
     """The part of an array that a replica receives."""
 
     STACKED = "its entry along the leading axis"
-    LOCAL = "the values on its devices"  # only in the compatibility layer
     BATCH = "its share of the examples"
     KEY = "a PRNG key derived from it"
     SHARED = "all of it"

@@ -50,7 +50,7 @@ def make_layout(replicas: int | Mesh, axis: str) -> Layout:
         warnings.warn(
             f"{replicas} replicas use {max(per_replica * replicas, 1)} of "
             f"{len(devices)} devices; to use all, choose a divisor of {len(devices)}",
-            stacklevel=4,  # past `replicate_step` and its adapter in `_moved`
+            stacklevel=3,  # past `replicate_step`
         )
     if not per_replica or len(devices) == 1:
         return Layout(replicas, axis, None)

@@ -43,8 +43,6 @@ class FlatStep(NamedTuple):
     roles: list[Role]
     batch: dict[int, str]
     """The names of the batch's arrays, by index."""
-    trace: Callable[..., Any] = jax.make_jaxpr
-    """Traces `call`, with the arguments of `jax.make_jaxpr`."""
 
 
 def map_stacked(step: FlatStep, layout: Layout) -> Callable[..., Any]:
@@ -154,7 +152,7 @@ def _trace_and_run(step: FlatStep, layout: Layout, *arrays: Any) -> Any:
             x = derive_key(x, jax.lax.axis_index(layout.axis))
         inputs.append(x)
     try:
-        jaxpr, shapes = step.trace(step.call, return_shape=True)(*inputs)
+        jaxpr, shapes = jax.make_jaxpr(step.call, return_shape=True)(*inputs)
     except (TypeError, ValueError) as error:
         _explain_batch_size(error, inputs, step.roles, layout.size)
         _explain_mesh(error)

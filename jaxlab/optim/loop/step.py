@@ -177,8 +177,6 @@ class ReplicatedStep:
     ):
         functools.update_wrapper(self, step, updated=())
         self.layout = layout
-        self.make_stacked_tracer: Callable[[], Any] = lambda: jax.make_jaxpr
-        """Returns the `FlatStep.trace` for a state from `replicate_state`."""
         self._signature = inspect_step(step)
         self._state_args = None if state_args is None else _as_tuple(state_args)
         self._shared_args = _as_tuple(shared_args)
@@ -392,42 +390,30 @@ class ReplicatedStep:
             _check_not_fed_back(earlier.batch_shapes, shapes)
         state, donated = self._list_state(arguments, values, is_state)
         flat_call = self._flatten_call(call, is_state)
-        mapped = self._map(flat_call, roles, batch, form, state)
+        step = mapping.FlatStep(flat_call, roles, batch)
+        mapped = mapping.map_stacked(step, self.layout)
         donate = [i for i in donated if roles[i] != Role.KEY]
         run = self._jit(mapped, state, donate, form)
         check_drift_order(values)
         may_drift = list_outer_states(values) and not has_drift_state(values)
         return _Program(run, roles, state.keys(), shapes, batch if may_drift else {})
 
-    def _map(
-        self,
-        call: Callable[..., Any],
-        roles: list[Role],
-        batch: dict[int, str],
-        form: Form,
-        state: dict[int, trees.ArrayLeaf],
-    ) -> Callable[..., Any]:
-        """Returns the step of all replicas, given a result of `_flatten_call`."""
-        trace = self.make_stacked_tracer() if form == Form.STACKED else jax.make_jaxpr
-        step = mapping.FlatStep(functools.partial(call, TAG), roles, batch, trace)
-        return mapping.map_stacked(step, self.layout)
-
     def _flatten_call(self, call: Call, is_state: Sequence[bool]) -> Callable[..., Any]:
-        """Returns the step as a function of NNX's tag and the arguments' arrays."""
+        """Returns the step as a function of the arguments' arrays."""
         num_positional, arguments, values = call
         _, skeleton = trees.partition(unbox(values))
         mutable = [
             s and trees.has_modules(v) for s, v in zip(is_state, values, strict=True)
         ]
 
-        def call_step(tag: str | None, *arrays: Any) -> Any:
-            values = trees.merge_modules(skeleton.fill(arrays), tag, inner=True)
+        def call_step(*arrays: Any) -> Any:
+            values = trees.merge_modules(skeleton.fill(arrays), TAG, inner=True)
             values = [v.value if isinstance(v, trees.Static) else v for v in values]
             names = [str(argument) for argument in arguments[num_positional:]]
             kwargs = dict(zip(names, values[num_positional:], strict=True))
             result = self._signature.function(*values[:num_positional], **kwargs)
             mutated = [v for v, flag in zip(values, mutable, strict=True) if flag]
-            outputs = trees.split_modules((mutated, result), tag)
+            outputs = trees.split_modules((mutated, result), TAG)
             if not self._signature.static_numbers:
                 outputs = numbers_to_arrays(outputs, keep_bools=True)
             return trees.freeze_constants(outputs)

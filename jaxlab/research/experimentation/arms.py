@@ -613,12 +613,12 @@ def shipped_configs() -> list[Path]:
 
 
 def configs_by_name() -> dict[str, Path]:
-    """Returns `shipped_configs` by name; a renamed config has both of its names."""
+    """Returns `shipped_configs` by name."""
     folder = CHECKOUT / "configs"
     programs = filter(program_schema.is_program_file, folder.glob("*.toml"))
     local = [*folder.glob("*.py"), *programs]
     by_name = {path.stem: path for path in sorted(local)}
-    return package.shipped_configs(aliases=True) | by_name
+    return package.shipped_configs() | by_name
 
 
 def mentioned_files(text: str) -> list[str]:

@@ -11,8 +11,9 @@ from collections import deque
 from collections.abc import Callable
 from random import Random
 
-from jaxlab.rl.config import FIRST_EVAL_SEED, RLRun
+from jaxlab.rl.config import RLRun
 from jaxlab.rl.data_manager.schema import RolloutRequest
+from jaxlab.rl.seeds import FIRST_EVAL_SEED
 
 EPISODES_PER_ROUND = 12
 """Raised if necessary, so that every task gets an episode."""

@@ -30,7 +30,7 @@ from jaxlab.rl.algorithm.curation import (
     success_rate,
     task_probabilities,
 )
-from jaxlab.rl.config import FIRST_EVAL_SEED, Curation, RLRun
+from jaxlab.rl.config import Curation, RLRun
 from jaxlab.rl.data_manager import queries
 from jaxlab.rl.data_manager.schema import (
     GroupDecision,
@@ -40,6 +40,7 @@ from jaxlab.rl.data_manager.schema import (
     TaskStats,
 )
 from jaxlab.rl.data_manager.store import Store
+from jaxlab.rl.seeds import FIRST_EVAL_SEED
 
 NUM_TRAINING_SEEDS = FIRST_EVAL_SEED
 HISTORY_PER_TASK = 16

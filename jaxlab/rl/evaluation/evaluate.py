@@ -33,7 +33,7 @@ from tqdm import tqdm
 
 from jaxlab import config
 from jaxlab.errors import ConfigError, UserError
-from jaxlab.rl.config import FIRST_EVAL_SEED, Envs, RLRun
+from jaxlab.rl.config import Envs, RLRun
 from jaxlab.rl.data_manager import queries
 from jaxlab.rl.data_manager.schema import ModelVersion
 from jaxlab.rl.data_manager.store import Store
@@ -75,6 +75,7 @@ from jaxlab.rl.runtime.progress import (
     ProgressTracker,
     format_phase,
 )
+from jaxlab.rl.seeds import FIRST_EVAL_SEED
 from jaxlab.system import logs
 from jaxlab.system.files import require_local
 from jaxlab.system.process_tree import kill_children_on_exit

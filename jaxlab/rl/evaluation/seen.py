@@ -7,13 +7,14 @@ import contextlib
 from collections.abc import Sequence
 from pathlib import Path
 
-from jaxlab.rl.config import FIRST_EVAL_SEED, Envs, RLRun
+from jaxlab.rl.config import Envs, RLRun
 from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.env_cluster.factory import make_env
 from jaxlab.rl.envs.api import copy_observation
 from jaxlab.rl.envs.desktop.osworld_tasks import is_osworld, load_task
 from jaxlab.rl.envs.elements import hash_problem
 from jaxlab.rl.evaluation.report import Episode
+from jaxlab.rl.seeds import FIRST_EVAL_SEED
 from jaxlab.system import logs
 
 logger = logs.get_logger(__name__)

@@ -5,15 +5,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from jaxlab.config_json import get_stored_name
 from jaxlab.data import hub
-
-_FIELDS = (
-    ("policy", "folder"),
-    ("policy", "tower"),
-    ("policy", "text_encoder"),
-    ("envs", "tokenizer"),
-)
-"""The fields that may name a Hub model, as config.json spells them."""
+from jaxlab.rl.policies.vlm.config import VLMSizes
 
 
 def pin_hub_models(run: Any) -> Any:
@@ -24,12 +18,16 @@ def pin_hub_models(run: Any) -> Any:
     Raises:
         UserError: a model is not available.
     """
-    for section, field in _FIELDS:
+    # In a user's own policy, a field called `model` need not be a Hub name.
+    model = "model" if isinstance(run.policy, VLMSizes) else "text_encoder"
+    for section, field in ("policy", model), ("envs", "tokenizer"):
         options = getattr(run, section)
         name = getattr(options, field, None)
         if not isinstance(name, str) or not hub.is_hub_name(name):
             continue
-        recorded = _read_recorded(Path(run.out), section, field)
+        recorded = _read_recorded(
+            Path(run.out), section, get_stored_name(options, field)
+        )
         name = recorded if recorded.startswith(f"{name}@") else name
         model_files = hub.CONFIG + hub.PROCESSOR + hub.WEIGHTS
         files = hub.TOKENIZER + (model_files if section == "policy" else ())

@@ -10,13 +10,14 @@ from typing import Any
 import numpy as np
 
 from jaxlab.errors import UserError
-from jaxlab.rl.config import FIRST_EVAL_SEED, RLRun
+from jaxlab.rl.config import RLRun
 from jaxlab.rl.dashboard.manual import parse_manual_action, serialize_manual_action
 from jaxlab.rl.envs.action_conversion import to_env_action
 from jaxlab.rl.envs.api import PAD, copy_observation, is_flagged_success, score_episode
 from jaxlab.rl.envs.elements import decode_page, hash_problem
 from jaxlab.rl.recording.archive import Archive, Recording
 from jaxlab.rl.recording.encoding import Encoder
+from jaxlab.rl.seeds import FIRST_EVAL_SEED
 
 MAX_REPEATS = 5
 """Seeds that are passed over because their page was recorded before, at most."""

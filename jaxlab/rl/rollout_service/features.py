@@ -14,9 +14,10 @@ from typing import Any
 
 import numpy as np
 
-from jaxlab.rl.config import FIRST_EVAL_SEED, RLRun
+from jaxlab.rl.config import RLRun
 from jaxlab.rl.env_cluster.factory import make_env
 from jaxlab.rl.policies.api import Policy
+from jaxlab.rl.seeds import FIRST_EVAL_SEED
 from jaxlab.system.files import write_bytes
 
 MAX_SCREENS = 1024

@@ -12,7 +12,6 @@ from jaxlab.system.flags.parser import (
     ArgumentParser,
     parse_options,
     program_name,
-    rename_flag,
     take_option,
 )
 
@@ -20,6 +19,5 @@ __all__ = [
     "ArgumentParser",
     "parse_options",
     "program_name",
-    "rename_flag",
     "take_option",
 ]

@@ -13,7 +13,6 @@ from collections.abc import Iterator, Sequence
 from typing import Any, ClassVar, NamedTuple, NoReturn
 
 from jaxlab.errors import ConfigError
-from jaxlab.system.fields import list_fields
 from jaxlab.system.flags.parser import parse_options, unwrap_help
 
 GENERAL = "general"
@@ -97,7 +96,7 @@ def print_help(config: Any, request: HelpRequest, prog: str) -> NoReturn:
 def group_by_section(config: Any) -> dict[str, list[str]]:
     """Returns the names of the config's fields in each section, `general` first."""
     sections: dict[str, list[str]] = {GENERAL: []}
-    for field in list_fields(config):
+    for field in dataclasses.fields(config):
         is_section = dataclasses.is_dataclass(type(getattr(config, field.name)))
         section = field.name.replace("_", "-") if is_section else GENERAL
         sections.setdefault(section, []).append(field.name)
@@ -137,7 +136,9 @@ def _restrict_to_section(config: Any, section: str) -> type:
         raise ConfigError(
             f"--help {section} names no section; this config has {', '.join(sections)}"
         )
-    hidden = [x.name for x in list_fields(config) if x.name not in sections[name]]
+    hidden = [
+        x.name for x in dataclasses.fields(config) if x.name not in sections[name]
+    ]
     cls = type(config)
     namespace = {
         "__annotations__": dict.fromkeys(hidden, ClassVar),
@@ -182,13 +183,13 @@ def _list_own_fields(config: Any) -> list[dataclasses.Field]:
         for name in getattr(kind, "__dataclass_fields__", ())
     }
     own = {*group_by_section(config)[GENERAL]} - inherited
-    fields = [x for x in list_fields(config) if x.name in own and x.init]
+    fields = [x for x in dataclasses.fields(config) if x.name in own and x.init]
     return fields[:MAX_OWN_FIELDS]
 
 
 def _walk_fields(config: Any, prefix: str = "") -> Iterator[tuple[str, Any]]:
     """Yields the dotted name and the value of each field that is not a section."""
-    for field in list_fields(config):
+    for field in dataclasses.fields(config):
         value = getattr(config, field.name)
         if dataclasses.is_dataclass(type(value)):
             yield from _walk_fields(value, f"{prefix}{field.name}.")

@@ -11,7 +11,6 @@ from collections.abc import Sequence
 from typing import Any
 
 from jaxlab.errors import ConfigError
-from jaxlab.system.fields import list_fields
 
 
 def apply_dict_flags(
@@ -23,7 +22,7 @@ def apply_dict_flags(
     """
     arguments = list(arguments)
     changes = {}
-    for field in list_fields(options):
+    for field in dataclasses.fields(options):
         flag = prefix + field.name.replace("_", "-")
         if not any(x.replace("_", "-").startswith(flag) for x in arguments):
             continue

@@ -12,7 +12,6 @@ from typing import Any, NoReturn
 
 from jaxlab.errors import ConfigError
 from jaxlab.system.auto import attach_marks
-from jaxlab.system.fields import find_aliases, hide_aliases, list_fields
 from jaxlab.system.flags.dicts import apply_dict_flags
 
 
@@ -54,7 +53,6 @@ def parse_options(
     """
     import tyro
 
-    arguments = [rename_flag(x, cls if default is None else default) for x in arguments]
     defaults: dict[str, Any] = {}
     if default is not None:
         default, arguments = apply_dict_flags(default, arguments)
@@ -63,7 +61,7 @@ def parse_options(
         unwrap_help(cls if default is None else default)
     errors = io.StringIO()
     try:
-        with contextlib.redirect_stderr(errors), hide_aliases():
+        with contextlib.redirect_stderr(errors):
             return tyro.cli(
                 tyro.conf.AvoidSubcommands[cls],
                 args=_expand_booleans(arguments, cls if default is None else default),
@@ -74,24 +72,6 @@ def parse_options(
         if not exit_error.code:
             raise
         raise ConfigError(_condense_error(errors.getvalue())) from None
-
-
-def rename_flag(argument: str, options: Any) -> str:
-    """Rewrites the flag of an alias, in a dataclass or instance, to its field's."""
-    flag, equals, value = argument.partition("=")
-    if not flag.startswith("--"):
-        return argument
-    parts = []
-    for part in flag[2:].split("."):
-        cls = options if isinstance(options, type) else type(options)
-        name = part.replace("-", "_")
-        renames = find_aliases(cls)
-        renames |= {f"no_{old}": f"no_{new}" for old, new in renames.items()}
-        parts.append(renames[name].replace("_", "-") if name in renames else part)
-        name = renames.get(name, name)
-        field = getattr(cls, "__dataclass_fields__", {}).get(name)
-        options = field and getattr(options, name, field.default_factory)
-    return f"--{'.'.join(parts)}{equals}{value}"
 
 
 def take_option(arguments: Sequence[str], flag: str) -> tuple[str | None, list[str]]:
@@ -119,7 +99,7 @@ def _boolean_flags(options: Any, prefix: str = "") -> Iterator[tuple[str, bool]]
     hints = typing.get_type_hints(
         options if isinstance(options, type) else type(options)
     )
-    for field in list_fields(options):
+    for field in dataclasses.fields(options):
         name = prefix + field.name.replace("_", "-")
         hint = hints[field.name]
         inner = getattr(options, field.name, field.default_factory)
@@ -166,7 +146,7 @@ def unwrap_help(options: Any) -> None:
             if field is not None and param.description:
                 help_text = " ".join(param.description.split())
                 field.metadata = {**field.metadata, "help": help_text}
-    for field in list_fields(cls):
+    for field in dataclasses.fields(cls):
         inner = getattr(options, field.name, field.default_factory)
         if dataclasses.is_dataclass(inner):
             unwrap_help(inner)

@@ -1,5 +1,6 @@
 """Tests status files, the recorder that writes them, and the profiler."""
 
+import contextlib
 import gc
 import itertools
 import json
@@ -145,7 +146,9 @@ def test_full_garbage_collection_is_recorded_as_pause(recorder, clock):
 
     gc.collect()
     recorder.step(0)
-    with recorder.record_gc_pauses():
+    with contextlib.ExitStack() as stack:
+        gc.callbacks.append(recorder.on_gc)
+        stack.callback(gc.callbacks.remove, recorder.on_gc)
         assert collect(2) == (Phase.OTHER, Phase.STEP)
         assert collect(1) == (Phase.STEP, Phase.STEP)  # too short to count
         with recorder.phase(Phase.CHECKPOINT):

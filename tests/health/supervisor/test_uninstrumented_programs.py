@@ -53,7 +53,7 @@ def supervised(tmp_path):
 
     def start(text, *options, prefix=(sys.executable,)):
         (tmp_path / "train.py").write_text(text)
-        command = [sys.executable, ROOT / "scripts/supervise.py", *options]
+        command = [sys.executable, "-m", "jaxlab", "supervise", *options]
         command += ["--health", "health", "--", *prefix, "train.py"]
         log = tmp_path / "log"
         with open(log, "w") as out:
@@ -166,7 +166,7 @@ def test_drained_host_exits_nonzero_and_the_job_continues(supervised, tmp_path):
     log, process = supervised(SAVES, "--hosts", "hosts", "--launch", "")
     keys = tmp_path / "health/agent.key"
     wait_until(keys.exists)
-    command = [sys.executable, ROOT / "scripts/supervise.py", "agent", "--keys", keys]
+    command = [sys.executable, "-m", "jaxlab", "supervise", "agent", "--keys", keys]
     command += ["--folder", tmp_path / "health", "--host"]
     with contextlib.ExitStack() as stack:
         a, b = (

@@ -36,7 +36,7 @@ class Job:
     def __init__(self, folder, *options, steps=10**6, processes=3, command=None):
         self.folder, self.health = folder, folder / "health"
         worker = command or [sys.executable, str(WORKER), str(folder), str(steps)]
-        script = [sys.executable, str(ROOT / "scripts/supervise.py")]
+        script = [sys.executable, "-m", "jaxlab", "supervise"]
         # JAX catches SIGTERM, so these workers do not exit on it.
         flags = ["--health", str(self.health), "--grace", "1"]
         if "--hosts" not in options:

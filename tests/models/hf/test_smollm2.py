@@ -51,7 +51,9 @@ def exported(tmp_path_factory):
      --optimizer.lr 1e-3 --steps 12 --batch-size 2 --seq-len 64 --sample.tokens 0
      --evaluate.every 4 --checkpoint.every 4""".split()
     run_python("scripts/train.py", "finetune_hf", *flags)
-    run_python("scripts/export.py", folder / "run", folder / "model", "--step=best")
+    run_python(
+        "-m", "jaxlab", "export", folder / "run", folder / "model", "--step=best"
+    )
     return folder / "model"
 
 

@@ -14,7 +14,6 @@ import pytest
 
 from jaxlab.health.supervisor.node.agent import free_port
 from tests.health.support.jobs import TIMEOUT_S, environment
-from tests.support import ROOT
 from tests.support.cases import campaign
 from tests.support.waiting import wait_until
 
@@ -267,7 +266,7 @@ def run(program, folder, supervised):
     if supervised:
         options = ["--local", str(program.ranks), "--health", "../health"]
         options += ["--recovery.without-progress", "0", "--"]
-        script = [sys.executable, str(ROOT / "scripts/supervise.py")]
+        script = [sys.executable, "-m", "jaxlab", "supervise"]
         launches = [([*script, *options, *command], env)]
     else:
         env["JAX_COORDINATOR_ADDRESS"] = f"127.0.0.1:{free_port('127.0.0.1')}"

@@ -49,7 +49,7 @@ EXPECTED = {
 class Job:
     def __init__(self, folder, count, script, *args, options=()):
         self.folder, self.count = folder, count
-        command = [sys.executable, ROOT / "scripts/supervise.py", "--local", str(count)]
+        command = [sys.executable, "-m", "jaxlab", "supervise", "--local", str(count)]
         # JAX catches SIGTERM even if the program has no handler.
         command += ["--health", "health", "--grace", "1", *options]
         command += ["--recovery.evict-after", "0", "--"]

@@ -10,7 +10,6 @@ import pytest
 
 from tests.health.support.hardware import library, write_files
 from tests.health.support.jobs import environment
-from tests.support import ROOT
 
 __all__ = ["library"]
 
@@ -29,7 +28,7 @@ if rank != "r1":
 def supervise(folder, program, *options, **env):
     """Runs a program on three slots; returns the exit code and the events."""
     (folder / "program.py").write_text(program)
-    command = [sys.executable, str(ROOT / "scripts/supervise.py"), "--local", "3"]
+    command = [sys.executable, "-m", "jaxlab", "supervise", "--local", "3"]
     command += ["--health", "health", "--grace", "1", *options]
     done = subprocess.run(
         [*command, "--", sys.executable, "program.py"],

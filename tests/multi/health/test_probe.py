@@ -26,6 +26,7 @@ from benchmarks.common.namespaces import QUEUE, Job, run_tool
 from jaxlab.health.detectors.hang import detect_stall
 from jaxlab.health.detectors.slow_link import classify_matrix
 from jaxlab.health.measurement import link_probe
+from jaxlab.health.measurement.socket_probe import tcp_listener, tcp_probe
 from jaxlab.health.measurement.status_file import read_job_status, read_status_file
 from jaxlab.health.types import Baseline, DetectConfig, Kind, Phase, align
 from tests.support.cases import campaign
@@ -44,7 +45,7 @@ LISTEN = 7900
 
 def probe_tcp(to, timeout=1.0):
     addresses = [tuple(a) if a else None for a in to]
-    return {"delay": link_probe.tcp_probe(addresses, TOKEN, timeout).tolist()}
+    return {"delay": tcp_probe(addresses, TOKEN, timeout).tolist()}
 
 
 def probe_ppermute(mesh, per_process=False, **options):
@@ -84,7 +85,7 @@ def run_worker(index, count):
     n = jax.device_count()
     mesh = jax.make_mesh((n,), (AXIS,), axis_types=(AxisType.Auto,))
     each, one = NamedSharding(mesh, P(AXIS)), NamedSharding(mesh, P())
-    listener = link_probe.tcp_listener(TOKEN, own_address, LISTEN + index)
+    listener = tcp_listener(TOKEN, own_address, LISTEN + index)
     folder = os.environ["BOARDS"]
     recorder = Recorder(f"{folder}/{index}", index, period=0.05)
 
@@ -240,11 +241,11 @@ def test_single_process_probe_measures_every_link():
 
 def test_tcp_probe_requires_the_token():
     with (
-        link_probe.tcp_listener(TOKEN) as listener,
-        link_probe.tcp_listener(b"?" * 16) as other,
+        tcp_listener(TOKEN) as listener,
+        tcp_listener(b"?" * 16) as other,
     ):
         to = [None, listener.address, other.address]
-        delay = link_probe.tcp_probe(to, TOKEN, PATIENCE_S, nbytes=10**6)
+        delay = tcp_probe(to, TOKEN, PATIENCE_S, nbytes=10**6)
         assert np.isnan(delay[0]) and 0 < delay[1] < np.inf and delay[2] == np.inf
         with socket.create_connection(listener.address, timeout=PATIENCE_S) as client:
             nonce = client.recv(32)
@@ -252,14 +253,14 @@ def test_tcp_probe_requires_the_token():
             assert len(nonce) == 32 and client.recv(100) == b""
         with socket.create_connection(listener.address, timeout=PATIENCE_S) as gone:
             gone.sendall(b"GET / HTTP/1.1\r\n\r\n")
-        assert 0 < link_probe.tcp_probe([listener.address], TOKEN)[0] < 2
+        assert 0 < tcp_probe([listener.address], TOKEN)[0] < 2
         assert listener.address[0] == "127.0.0.1"
     # A closed listener, and one that never replies.
     with socket.create_server(("127.0.0.1", 0)) as silent:
         to = [listener.address, silent.getsockname()]
-        assert (link_probe.tcp_probe(to, TOKEN, 0.3) == np.inf).all()
+        assert (tcp_probe(to, TOKEN, 0.3) == np.inf).all()
     with pytest.raises(ValueError, match="token has 5 bytes"):
-        link_probe.tcp_listener(b"short")
+        tcp_listener(b"short")
     for invalid in (
         dict(timeout=0.0),
         dict(nbytes=0),
@@ -267,7 +268,7 @@ def test_tcp_probe_requires_the_token():
         dict(nbytes=2**40),
     ):
         with pytest.raises(ValueError, match="out of range"):
-            link_probe.tcp_probe([], TOKEN, **invalid)
+            tcp_probe([], TOKEN, **invalid)
 
 
 # ------------------------------------------------------------------- the jobs

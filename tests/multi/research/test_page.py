@@ -34,7 +34,7 @@ needs_browser = pytest.mark.skipif(
 @contextmanager
 def serve_dashboard(workspace):
     """Serves the dashboard from a subprocess; yields its URL with the token."""
-    command = [sys.executable, "scripts/research.py", "serve", str(workspace)]
+    command = [sys.executable, "-m", "jaxlab", "research", "serve", str(workspace)]
     child = subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True)
     try:
         yield child.stdout.readline().strip()

@@ -69,7 +69,7 @@ def test_plugin_agent_takes_part_in_a_toy_study(tmp_path):
     source = plugin_source()
     assert len(source.splitlines()) < 30
     env = install_plugin(tmp_path, source)
-    listing = run_python(env, "scripts/research.py", "agents")
+    listing = run_python(env, "-m", "jaxlab", "research", "agents")
     assert "auditor: Checks the data before claims are made." in listing.stdout
     assert "tools: read, label_noise" in listing.stdout
     program = (
@@ -87,7 +87,7 @@ def test_plugin_agent_takes_part_in_a_toy_study(tmp_path):
     # Without the package, the agent is not listed.
     assert (
         "auditor"
-        not in run_python(dict(os.environ), "scripts/research.py", "agents").stdout
+        not in run_python(dict(os.environ), "-m", "jaxlab", "research", "agents").stdout
     )
 
 
@@ -125,7 +125,7 @@ def test_plugin_agent_takes_part_in_a_rule_based_study(tmp_path, monkeypatch):
 def test_broken_plugin_is_reported(tmp_path, source, words):
     paths = [str(build_wheel(tmp_path, source)), str(ROOT)]
     env = os.environ | {"PYTHONPATH": os.pathsep.join(paths)}
-    process = run_python(env, "scripts/research.py", "agents")
+    process = run_python(env, "-m", "jaxlab", "research", "agents")
     assert process.returncode == 1 and process.stderr.startswith("error: ")
     assert words in process.stderr
 

@@ -36,7 +36,7 @@ def test_files_that_pick_the_held_out_split_are_protected():
 @pytest.mark.parametrize(
     "name",
     [
-        *("jaxlab/__init__.py", "jaxlab/_moved/names.py", "jaxlab/cli.py"),
+        *("jaxlab/__init__.py", "jaxlab/config_json.py", "jaxlab/cli.py"),
         *("jaxlab/config.py", "jaxlab/core/state.py", "jaxlab/rl/envs/base.py"),
         *("jaxlab/new_folder/new.py", "jaxlab/train/__init__.py"),
         *("jaxlab/models/../train.py", "sitecustomize.py", "sitecustomize/__init__.py"),

@@ -65,8 +65,7 @@ def test_relative_files_are_in_the_working_folder(display, tmp_path):
     assert find_folders("variables", os.environ | {"A": "1"}) == [tmp_path]
     assert find_folders("chosen", cwd=other) == [other]
     assert find_folders("both", own_home, cwd=".") == [tmp_path]
-    with pytest.warns(FutureWarning, match="pass `cwd`"):  # as in earlier releases
-        assert find_folders("released", own_home) == [other]
+    assert find_folders("home", own_home) == [tmp_path]
 
 
 @pytest.mark.slow

@@ -7,14 +7,7 @@ from random import Random
 import pytest
 
 from jaxlab import config, rl
-from jaxlab.rl.config import (
-    FIRST_EVAL_SEED,
-    Curation,
-    ElementPolicy,
-    Envs,
-    RLRun,
-    Rollout,
-)
+from jaxlab.rl.config import Curation, ElementPolicy, Envs, RLRun, Rollout
 from jaxlab.rl.env_cluster.factory import make_env
 from jaxlab.rl.envs import Action, Crash, Kind, WebAppEnv, WebProblem
 from jaxlab.rl.envs.elements import decode_page, list_actions
@@ -22,6 +15,7 @@ from jaxlab.rl.envs.gestures import ElementAction
 from jaxlab.rl.envs.web import chromium
 from jaxlab.rl.envs.web.miniwob_tasks import ELEMENT_TASKS
 from jaxlab.rl.evaluation.evaluate import run_episode
+from jaxlab.rl.seeds import FIRST_EVAL_SEED
 from tests.rl.support.requirements import TIMEOUT_S, needs_browser
 from tests.rl.support.web_site import serve
 

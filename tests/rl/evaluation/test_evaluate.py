@@ -210,7 +210,15 @@ def test_latest_weights_are_evaluated(tmp_path):
     store.close()
     output = subprocess.check_output(
         [
-            *(sys.executable, "scripts/eval.py", str(tmp_path), "--tasks", "click"),
+            *(
+                sys.executable,
+                "-m",
+                "jaxlab",
+                "eval",
+                str(tmp_path),
+                "--tasks",
+                "click",
+            ),
             *("--seeds", "1000000:1000003", "--actors", "policy", "oracle"),
         ],
         cwd=ROOT,
@@ -262,7 +270,15 @@ def test_inconsistent_report_is_rejected(tmp_path):
 
 @pytest.mark.slow
 def test_missing_run_is_reported_before_bad_options(tmp_path):
-    command = (sys.executable, "scripts/eval.py", f"{tmp_path}/no", "--seeds", "1:3")
+    command = (
+        sys.executable,
+        "-m",
+        "jaxlab",
+        "eval",
+        f"{tmp_path}/no",
+        "--seeds",
+        "1:3",
+    )
     root = ROOT
     result = subprocess.run(command, cwd=root, capture_output=True, text=True)
     assert result.returncode == 2

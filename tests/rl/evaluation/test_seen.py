@@ -5,12 +5,13 @@ import numpy as np
 import pytest
 
 from jaxlab import config, rl
-from jaxlab.rl.config import FIRST_EVAL_SEED, Cloning, Envs, RLRun
+from jaxlab.rl.config import Cloning, Envs, RLRun
 from jaxlab.rl.env_cluster.factory import make_env
 from jaxlab.rl.env_cluster.local_rollout import sample_seeds
 from jaxlab.rl.envs import action_space, observation_space
 from jaxlab.rl.envs.elements import hash_problem
 from jaxlab.rl.evaluation.report import verify_report
+from jaxlab.rl.seeds import FIRST_EVAL_SEED
 
 (TRAINED,) = sample_seeds(0, 1, FIRST_EVAL_SEED)
 

@@ -9,7 +9,8 @@ import numpy as np
 from jaxlab import checkpoint, config
 from jaxlab.data import byte_tokenizer
 from jaxlab.training import restore
-from jaxlab.training.program import build_program, resolve_init
+from jaxlab.training.inputs import resolve_init
+from jaxlab.training.program import build_program
 from tests.core.support.pair import Pair
 from tests.support.runs import tiny
 

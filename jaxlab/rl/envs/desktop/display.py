@@ -9,7 +9,6 @@ import socket
 import struct
 import subprocess
 import time
-import warnings
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
@@ -173,16 +172,13 @@ class Display:
                 application in the background, and exits with status 0.
             variables: its environment, to which the display's is added; None: this
                 process's.
-            cwd: its working folder; None: this process's. If `variables` has another
-                `HOME` than this process, None means that folder, with a warning.
+            cwd: its working folder; None: this process's.
 
         Raises:
             Crash: if the program exits with an error, or nothing is drawn within 20 s.
         """
         name, _, value = self._program_marker.partition("=")
         variables = os.environ if variables is None else variables
-        if cwd is None:
-            cwd = _find_own_home(variables)
         before = self.settle()
         deadline = time.monotonic() + _HANG_TIMEOUT_S
         program = self._spawn(command, {**variables, name: value}, cwd)
@@ -309,24 +305,6 @@ class Display:
                 frame = latest
                 last_change = time.monotonic()
         return frame
-
-
-def _find_own_home(variables: Mapping[str, str]) -> str | None:
-    """Returns the `HOME` that a caller chose for a program, with a warning, or None.
-
-    Earlier releases started programs in `HOME`. A caller who confined an agent to a
-    scratch folder in that way must not find it in the working folder instead.
-    """
-    home = variables.get("HOME")
-    if home is None or home == os.environ.get("HOME"):
-        return None
-    warnings.warn(
-        f"the program starts in {home}, because `variables` sets HOME to it; pass "
-        "`cwd` to choose its working folder",
-        FutureWarning,
-        stacklevel=3,
-    )
-    return home
 
 
 def to_xdotool_args(gesture: Gesture) -> list[str]:

@@ -16,10 +16,8 @@ from typing import Any
 
 from jaxlab.rl.envs.api import Crash
 from jaxlab.rl.envs.web import chromium
-from jaxlab.rl.envs.web.connection import MAX_MESSAGE_BYTES as MAX_MESSAGE_BYTES
 from jaxlab.rl.envs.web.connection import Command, Connection
 from jaxlab.rl.envs.web.network import NAVIGATION
-from jaxlab.rl.envs.web.tab import SLOW_REQUEST_S as SLOW_REQUEST_S
 from jaxlab.rl.envs.web.tab import Tab, make_script_command
 
 WIDTH, HEIGHT = 500, 320

@@ -3,7 +3,7 @@
 import os
 from typing import Any
 
-from jaxlab.system.package import ALIASES, shipped_configs
+from jaxlab.system.package import shipped_configs
 
 _ABSENT = object()
 _FIRST_WARMUP = {"optimizer.warmup_from_zero": True}
@@ -93,7 +93,7 @@ def list_flags(config_name: str, run: Any, previous: Any) -> list[str]:
 
 def _to_shipped_name(config_name: str) -> str:
     stem = os.path.basename(config_name).removesuffix(".py")
-    return ALIASES.get(stem, stem)
+    return stem
 
 
 def _get_field(config: Any, name: str) -> Any:

@@ -1,1 +1,0 @@
-"""Released internals that a redesign replaced; only `jaxlab._moved` refers to them."""

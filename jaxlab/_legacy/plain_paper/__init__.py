@@ -1,1 +1,0 @@
-"""The plain-text papers of format 1, in which every number is a fact."""
