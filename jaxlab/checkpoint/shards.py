@@ -4,8 +4,8 @@ A file consists of a magic line, the header's SHA-256, the header's length, the 
 (JSON) and the shards' bytes. A set of files is a complete state if its shards cover
 every leaf. It can be read back with any sharding.
 
-In format 1 each shard has a SHA-256, which can take several times as long as writing
-it. Format 2 has a CRC-32 instead. Islands exchange format 1, which every release reads.
+Files are written in format 2, in which each shard has a CRC-32. In the stored files of
+format 1 it has a SHA-256, which can take several times as long as writing the shard.
 """
 
 import functools
@@ -17,7 +17,7 @@ import re
 import zlib
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import Any, Literal, NamedTuple
+from typing import Any, NamedTuple
 
 import chex
 import jax
@@ -31,8 +31,8 @@ from jaxlab.checkpoint.layout import CorruptionError
 from jaxlab.storage import AnyPath
 from jaxlab.system.files import write_chunks
 
-MAGIC = b"jaxlab snapshot 1\n"
-_MAGIC_2 = b"jaxlab snapshot 2\n"
+MAGIC = b"jaxlab snapshot 2\n"
+_MAGIC_1 = b"jaxlab snapshot 1\n"
 STRING = "str"
 """The type of a leaf that is a string; a snapshot holds its UTF-8 bytes."""
 Range = tuple[tuple[int, int], ...]
@@ -118,7 +118,6 @@ def write_file(
     path: AnyPath,
     header: Header,
     pieces: Sequence[tuple[int, Range, np.ndarray]],
-    version: Literal[1, 2] = 1,
 ) -> None:
     """Atomically writes `pieces`, each (leaf index, range, values), to a file.
 
@@ -130,19 +129,14 @@ def write_file(
     offset = 0
     for leaf, bounds, data in pieces:
         blob = np.ascontiguousarray(data).reshape(-1).view(np.uint8)
-        location = leaf, bounds, offset, blob.nbytes
-        if version == 1:
-            shards.append((*location, hashlib.sha256(blob.data).hexdigest()))
-        else:
-            shards.append((*location, "", zlib.crc32(blob.data)))
+        shards.append((leaf, bounds, offset, blob.nbytes, "", zlib.crc32(blob.data)))
         blobs.append(blob)
         offset += blob.nbytes
     fields = header._asdict() | {"shards": shards}
     if not header.weak:
         del fields["weak"]
     text = json.dumps(fields).encode()
-    magic = MAGIC if version == 1 else _MAGIC_2
-    prefix = magic + hashlib.sha256(text).digest() + len(text).to_bytes(8, "little")
+    prefix = MAGIC + hashlib.sha256(text).digest() + len(text).to_bytes(8, "little")
     parts = [prefix, text, *(blob.data for blob in blobs)]
     if isinstance(path, Path):
         write_chunks(path, parts, sync=False, mode=None)
@@ -161,7 +155,7 @@ def read_header(path: AnyPath) -> tuple[Header, int]:
         prefix = file.read(len(MAGIC) + 40)
         if re.match(rb"jaxlab snapshot ([3-9]|[1-9][0-9]+)\n", prefix):
             raise ValueError(f"{path.name} has a later format; upgrade jaxlab")
-        if len(prefix) < len(MAGIC) + 40 or not prefix.startswith((MAGIC, _MAGIC_2)):
+        if len(prefix) < len(MAGIC) + 40 or not prefix.startswith((MAGIC, _MAGIC_1)):
             raise CorruptionError("not a snapshot file")
         digest = prefix[len(MAGIC) : -8]
         size = int.from_bytes(prefix[-8:], "little")

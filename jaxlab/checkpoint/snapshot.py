@@ -264,7 +264,7 @@ class Snapshots:
             try:
                 if before_commit is not None and jax.process_index() == 0:
                     before_commit()
-                write_file(path, header, host_shards, version=2)
+                write_file(path, header, host_shards)
                 if self.is_leader:
                     self._prune()
             except (OSError, UserError) as error:

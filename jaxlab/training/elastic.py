@@ -114,8 +114,6 @@ def feasible_meshes(
     on_cpu = devices.platform == "cpu"
 
     def resolve(count: int) -> config.MeshShape:
-        if run.island and not run.island.is_streaming and count > 1:
-            raise ConfigError(f"an island with rounds is one process, not {count}")
         local = devices.number
         if not devices.is_exact:  # assume that there are enough for the mesh
             local = max(local, needed // (count if is_fixed else processes))

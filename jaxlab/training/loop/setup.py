@@ -132,7 +132,7 @@ def _build_job(run: config.Run, health: Monitor, stack: contextlib.ExitStack) ->
     with log_while_busy("preparing the base model and the data"):
         run = resume.pin_release(run)
         run, tokens, inputs = _load_inputs(run, before, compiler)
-        run = resume.pin_exchange(resume.pin_smoothing(resume.pin_optimizer(run)))
+        run = resume.pin_smoothing(resume.pin_optimizer(run))
         run, total = _derive_steps(run, tokens)
     outdated = *resume.describe_old_recipe(run), *resume.describe_old_order(run, tokens)
     for line in *find_unused_settings(run), *outdated:
