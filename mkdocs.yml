@@ -115,7 +115,6 @@ nav:
           - models.vlm: api/models.vlm.md
           - errors: api/errors.md
           - optim: api/optim.md
-          - optim.islands: api/optim.islands.md
           - islands: api/islands.md
           - overlap: api/overlap.md
           - health: api/health.md

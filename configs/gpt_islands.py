@@ -9,11 +9,7 @@ may join, leave and crash at any time. On separate machines they also need
 would remove most of a `b1` above this one.
 """
 
-from dataclasses import replace
-
 from jaxlab.config import GPT, AdamW, Checkpoint, Evaluate, Island, Run
-
-ROUNDS_OPTIMIZER = AdamW(lr=3e-3, warmup=50)
 
 
 def config() -> Run:
@@ -29,17 +25,3 @@ def config() -> Run:
         evaluate=Evaluate(every=100, batches=8),
         checkpoint=Checkpoint(every=50),
     )
-
-
-def adapt_to_flags(run: Run, previous: Run | None, on_cpu: bool) -> Run:
-    """Returns `run` with other defaults if it exchanges in rounds, or once did."""
-    if run.island and not run.island.is_streaming:
-        island = replace(
-            run.island, inner_steps=20, delay=2, momentum=0.6, nesterov=True
-        )
-        return replace(run, island=island, optimizer=ROUNDS_OPTIMIZER)
-    if previous and previous.island:
-        has_rounds = not previous.island.is_streaming
-        if has_rounds or previous.optimizer == ROUNDS_OPTIMIZER:
-            return replace(run, optimizer=ROUNDS_OPTIMIZER)
-    return run

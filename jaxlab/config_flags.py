@@ -22,11 +22,10 @@ from typing import Any, NamedTuple, NoReturn
 
 from jaxlab.config_json import rename_flag, to_json
 from jaxlab.errors import ConfigError
-from jaxlab.islands.config import ROUND_FIELDS, Island
+from jaxlab.islands.config import Island, reject_removed
 from jaxlab.models.gpt_config import GPT
 from jaxlab.models.gpt_sizes import EXECUTION_FIELDS
 from jaxlab.optimizers import Optax, OuterOptimizer, choose_optimizer, get_inner
-from jaxlab.system.auto import is_auto
 from jaxlab.system.flags import config_help, parse_options, take_option
 from jaxlab.system.flags.synonyms import translate_flag
 
@@ -138,24 +137,16 @@ def _select_island(pending: _Pending) -> _Pending:
         return pending
     if on and off:
         raise ConfigError(f"{on[0]} contradicts --no-island; pass one of them")
+    for flag in on:
+        name = flag.partition("=")[0]
+        field = name.removeprefix("--island.").replace("-", "_").removeprefix("no_")
+        reject_removed(field, name)
     if on:
         run = _add_island(run)
-    if any(map(_is_flag_for_rounds, on)) and is_auto(run.island, "exchange"):
-        # A flag for rounds selects them even if it sets its field to the default. The
-        # config would not show such a flag, so the choice is made here.
-        island = dataclasses.replace(run.island, exchange="rounds")
-        run = dataclasses.replace(run, island=island)
     if off:
         run = dataclasses.replace(run, island=None)
     flags = [x for x in pending.flags if x not in ("--island", "--no-island")]
     return pending._replace(run=run, flags=flags)
-
-
-def _is_flag_for_rounds(flag: str) -> bool:
-    """Returns whether an island's flag configures exchanges in rounds."""
-    name = rename_flag("--" + flag.removeprefix("--island."), Island())[2:]
-    field = name.partition("=")[0].replace("-", "_").removeprefix("no_")
-    return field in ROUND_FIELDS
 
 
 def _add_island(run: Any) -> Any:

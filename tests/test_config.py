@@ -363,7 +363,7 @@ def test_finetuning_defaults_reach_the_inner_optimizer(tmp_path):
 def test_island_flags_turn_it_on_and_off(capsys):
     assert parse("gpt_tiny --island").island == config.Island()
     assert parse("gpt_tiny --island.name=a").island == config.Island("a")
-    assert parse("gpt_islands --island.name a").island.is_streaming
+    assert parse("gpt_islands --island.name a").island == config.Island("a")
     assert parse("gpt_islands --no-island").island is None
     with pytest.raises(SystemExit):
         parse("gpt_tiny --help island")

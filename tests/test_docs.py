@@ -221,13 +221,11 @@ def test_model_page_has_each_option_with_its_default():
 
 def test_optax_page_names_each_transform():
     from jaxlab import optim
-    from jaxlab.optim import islands
 
     transforms = {
         name
-        for module in (optim, islands)
-        for name in module.__all__
-        if inspect.isfunction(function := getattr(module, name))
+        for name in optim.__all__
+        if inspect.isfunction(function := getattr(optim, name))
         and "GradientTransformation" in str(function.__annotations__.get("return"))
     }
     page = (ROOT / "docs/optax.md").read_text()

@@ -42,10 +42,6 @@ from jaxlab.system.flags import parse_options
 FAULTS = ("add", "kill", "freeze", "cut")
 STEP_S = 0.4
 """Sleep per step."""
-ROUNDS = (
-    "--island.inner-steps 10 --island.delay 2 --island.momentum 0.6 --island.nesterov "
-    "--optimizer.lr 4e-3 --optimizer.b1 0.9"
-)
 HANG_TIMEOUT_S = 300.0
 """Time without a step on any island after which a group counts as hung."""
 
@@ -64,8 +60,6 @@ class Options:
     """seconds between two faults"""
     seeds: tuple[int, ...] = (0, 1, 2)
     """random seeds, one per group"""
-    rounds: bool = False
-    """exchange in rounds, instead of by streaming gossip"""
     undisturbed: bool = True
     """also train control groups without faults"""
     out: str = ""
@@ -102,7 +96,6 @@ class Group:
     ) -> None:
         self.folder, self.hosts = folder, hosts
         self.options = ["--seed", str(seed), "--steps", str(options.steps)]
-        self.options += ROUNDS.split() if options.rounds else []
         self.processes: dict[str, subprocess.Popen] = {}
         self.host_of: dict[str, int] = {}
         folder.mkdir(parents=True)

@@ -1,28 +1,52 @@
-"""Passes a whole train state to an island that joins, or that takes the final one."""
+"""Identifies a group's configuration, and finds the final model that it stored."""
 
 import hashlib
 import json
-import tempfile
+import math
+from collections.abc import Container
 from pathlib import Path
 from typing import Any
 
-import chex
-import jax
-import numpy as np
-
 from jaxlab.checkpoint import shards
-from jaxlab.checkpoint.leaves import leaf_types
 from jaxlab.islands import clock
 from jaxlab.islands.clock import Progress
 from jaxlab.islands.membership.profiles import Profile
 from jaxlab.islands.membership.rendezvous import is_redis
 from jaxlab.system.files import require_local
 
+_HASHED_CONSTANTS = (
+    50,
+    1,
+    {
+        "outer_lr": 0.7,
+        "momentum": 0.5,
+        "gamma": None,
+        "nesterov": False,
+        "wire_dtype": "int8",
+        "error_feedback": True,
+        "exchange_inner": (),
+    },
+)
+"""They configure nothing, but the names of stored final models depend on them."""
 
-def read_progress(description: dict[str, Any], steps: int) -> Progress:
-    """Returns the clock of a serialized state; version 0.2 recorded only the step."""
-    progress = clock.decode_progress(description.get("progress"))
-    return progress or Progress("", min(int(description["step"]), steps), steps, {})
+
+def fingerprint_run(model: dict[str, Any], weights: int, seed: int) -> str:
+    """Summarizes what must be equal for two of the trainer's islands to average."""
+    summary = f"{model.get('type', 'a model')} of {weights:,} weights with seed {seed}"
+    return _format_fingerprint(summary, [model, [seed, *_HASHED_CONSTANTS]])
+
+
+def fingerprint_loop(shapes: list[tuple[str, tuple[int, ...]]]) -> str:
+    """Summarizes the dtypes and shapes of the arrays that a user's loop exchanges."""
+    weights = sum(math.prod(shape) for _, shape in shapes)
+    summary = f"a loop with {weights:,} weights"
+    return _format_fingerprint(summary, [shapes, *_HASHED_CONSTANTS])
+
+
+def _format_fingerprint(summary: str, values: list[Any]) -> str:
+    # `locate_final` hashes this text, so rewording it would lose stored final models.
+    digest = hashlib.sha256(json.dumps(values).encode()).hexdigest()[:8]
+    return f"{summary}, by streaming gossip ({digest})"
 
 
 def locate_final(where: str, fingerprint: str, profile: Profile) -> Path | None:
@@ -34,27 +58,26 @@ def locate_final(where: str, fingerprint: str, profile: Profile) -> Path | None:
     return require_local(where, "--island.rendezvous, unless it is redis://,") / name
 
 
-def serialize_state(state: chex.ArrayTree, description: dict[str, Any]) -> bytes:
-    """Serializes a train state in the file format of `checkpoint.snapshot`."""
-    pieces = [
-        (leaf, tuple((0, n) for n in x.shape), np.asarray(x))
-        for leaf, x in enumerate(jax.tree.leaves(state))
-    ]
-    with tempfile.TemporaryDirectory() as folder:
-        path = Path(folder) / "state"
-        header = shards.Header(description, leaf_types(state), ())
-        shards.write_file(path, header, pieces)
-        return path.read_bytes()
+def find_final_of_rounds(folder: Path, own: Progress) -> Path | None:
+    """Returns the final state that this island's group stored by exchanges in rounds.
 
-
-def install_snapshot(data: bytes, folder: Path) -> tuple[Path, dict[str, Any]]:
-    """Writes the output of `serialize_state` to `folder` as the newest snapshot.
-
-    Returns the snapshot's path and its description, which must include `step`.
+    The file's name depends on the settings of those rounds, which no config has any
+    more. So it is recognized by its lineage and the length of its run.
     """
-    folder.mkdir(parents=True, exist_ok=True)
-    path = folder / "of-another-island.part"
-    path.write_bytes(data)
-    description = shards.read_header(path)[0].description
-    snapshot = folder / f"{int(description['step'])}-0of1.snapshot"
-    return path.rename(snapshot), description
+    for path in sorted(folder.glob("final-*.snapshot")):
+        try:
+            header, _ = shards.read_header(path)
+        except (OSError, ValueError):
+            continue
+        final = clock.decode_progress(header.description.get("progress"))
+        if final is None or not is_state_of_rounds(header.leaves):
+            continue
+        is_related = clock.list_islands(own) & clock.list_islands(final)
+        if is_related and final.steps == own.steps:
+            return path
+    return None
+
+
+def is_state_of_rounds(leaves: Container[str]) -> bool:
+    """Returns whether a file's leaves are a whole train state, with an outer state."""
+    return "opt_state/replica_std" in leaves

@@ -1,22 +1,15 @@
-"""The group's token clock, and the decisions that follow from it.
+"""The group's token clock, and the lineage of an island's weights.
 
 An island's clock is the fraction of the run's token budget that lies behind its
 weights: `step / steps`. It advances with the island's own steps, and moves up to the
 partner's in an exchange, together with the weights. So the group's clock is that of its
 longest line of training, and all islands are at the same point of their schedules.
-
-The island that is behind first closes a part of the distance to its partner, which
-grows with its lag. Only the rest is averaged, so stale weights do not hold back fresh
-ones. Both islands compute the same plan from the same two `Progress` records.
 """
 
 import secrets
 from collections.abc import Mapping
-from fractions import Fraction
 from typing import Any, NamedTuple
 
-ADOPT_LAG_ROUNDS = 2
-"""Lag, in rounds, from which an island's weights count for nothing."""
 DIVERGED_ROUNDS = 4
 """Rounds that islands may always train apart and still be averaged."""
 MAX_ANCESTORS = 256
@@ -36,53 +29,13 @@ class Progress(NamedTuple):
     """For other islands, the latest step whose weights have flowed into these."""
 
 
-class MergePlan(NamedTuple):
-    """One island's part in an exchange."""
-
-    catch_up: tuple[float, float] = (0.0, 0.0)
-    """The fractions by which this island and its partner each move towards the other's
-    weights before averaging. Only the island that is behind moves, so at least one
-    fraction is 0. An island with 1 adopts the other's weights."""
-    skip: int = 0
-    """Steps by which this island's clock advances."""
-    fetch: bool = False
-    """Whether this island takes the partner's whole train state instead."""
-
-
-def plan_merge(own: Progress, partner: Progress, inner_steps: int) -> MergePlan:
-    """Decides how an island merges with its partner, given both at the time of sending.
-
-    The island that is behind takes the other's whole state if it has had less than half
-    of the other's training, or if most of its training is not shared with the other:
-    the average of unrelated models is worse than either.
-    """
-    unit = min(own.steps, partner.steps)  # the same on both sides
-    behind, ahead = sorted((own, partner), key=rank)
-    low, high = rescale(behind, unit), rescale(ahead, unit)
-    # Messages are built between steps, so equal clocks may differ by one step.
-    lag = max(high.step - low.step - 1, 0)
-    catch_up = min(lag / (ADOPT_LAG_ROUNDS * inner_steps), 1.0)
-    is_new = catch_up == 1 and lag > low.step
-    fetch = is_new or is_unrelated(low, high, inner_steps)
-    catch_up = 1.0 if fetch else catch_up
-    if behind is not own:
-        return MergePlan((0.0, catch_up))
-    skip = 0 if fetch else lag * own.steps // unit
-    return MergePlan((catch_up, 0.0), skip, fetch)
-
-
-def is_unrelated(own: Progress, partner: Progress, inner_steps: int) -> bool:
+def is_unrelated(own: Progress, partner: Progress, round_steps: int) -> bool:
     """Returns whether two islands have trained apart for too long to be averaged."""
     shared = find_common_step(own, partner)
     if shared is None:
         return True
     behind = min(own.step, partner.step * own.steps // partner.steps)
-    return behind - shared > max(shared, DIVERGED_ROUNDS * inner_steps)
-
-
-def rank(progress: Progress) -> tuple[Fraction, str]:
-    """Returns a key that orders islands by their clocks, without ties."""
-    return Fraction(progress.step, progress.steps), progress.island
+    return behind - shared > max(shared, DIVERGED_ROUNDS * round_steps)
 
 
 def rescale(progress: Progress, steps: int) -> Progress:
@@ -114,13 +67,6 @@ def adopt_progress(own: Progress, source: Progress) -> Progress:
     step = max(own.step, rescale(source, own.steps).step)  # no clock runs backwards
     ancestors = inherit_ancestors(own._replace(ancestors={}), source)
     return own._replace(step=step, ancestors=ancestors)
-
-
-def estimate_progress(own: Progress, outer_round: int, inner_steps: int) -> Progress:
-    """Returns a record for a partner that sent only its round, as version 0.2 does."""
-    first = max(outer_round, 0) * inner_steps
-    step = min(max(own.step, first), first + inner_steps - 1, own.steps)
-    return Progress("", step, own.steps, {own.island: min(step, own.step)})
 
 
 def make_id(name: str) -> str:

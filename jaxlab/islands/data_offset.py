@@ -8,17 +8,15 @@ an epoch, and so on. So n islands start at least 1/2n epochs apart.
 import json
 from pathlib import Path
 
-from jaxlab.islands.peers import GroupPeers, Peers
 from jaxlab.islands.records import read_record
+from jaxlab.islands.transport.connect import NetworkPeers
 from jaxlab.system.files import write_text
 from jaxlab.system.logs import Sink
 
 TICKET_FILE = "island.json"
 
 
-def assign_data_offset(
-    out: Path, peers: Peers, name: str = "", log: Sink = print
-) -> float:
+def assign_data_offset(out: Path, peers: NetworkPeers, name: str, log: Sink) -> float:
     """Returns this island's data offset in epochs, and stores it in the folder `out`.
 
     An island that resumes keeps the stored offset. It gets a new offset if the folder
@@ -26,12 +24,11 @@ def assign_data_offset(
     offset.
     """
     stored = read_record(out / TICKET_FILE)
-    network = peers if isinstance(peers, GroupPeers) else None
-    profiles = network.list_profiles() if network else {}
+    profiles = peers.list_profiles()
     owners = {x.offset: k for k, x in profiles.items() if x.offset is not None}
     before = read_record(out / "config.json").get("island") or {}
     owner = stored.get("name") or before.get("name") or name
-    if name and owner != name and "start" in stored:
+    if owner != name and "start" in stored:
         owners[stored["start"]] = owner
     ticket = peers.ticket(stored.get("ticket"))
     start = float(stored.get("start", offset_for_ticket(ticket)))
@@ -44,8 +41,7 @@ def assign_data_offset(
     write_text(
         out / TICKET_FILE, json.dumps(record | {"strict": is_strict(out)}) + "\n"
     )
-    if network:
-        network.announce_offset(start)
+    peers.announce_offset(start)
     return start
 
 

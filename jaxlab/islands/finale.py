@@ -8,31 +8,38 @@ from typing import Any
 from jaxlab.checkpoint import shards
 from jaxlab.islands import clock
 from jaxlab.islands.clock import Progress
-from jaxlab.islands.peers import FINISHED, SERVING, TRAINING, WAITING, GroupPeers, Peers
-from jaxlab.islands.transport.ending import SILENCE_S, choose_source
+from jaxlab.islands.transport.connect import NetworkPeers
+from jaxlab.islands.transport.ending import (
+    FINISHED,
+    SERVING,
+    SILENCE_S,
+    TRAINING,
+    WAITING,
+    choose_source,
+)
 from jaxlab.system import logs
 
 logger = logs.get_logger(__name__)
 
 STATE_TIMEOUT_S = 600.0
-"""Timeout for receiving a peer's state, and for peers to stop at the end."""
+"""Timeout for peers to stop at the end, and to ask for the final model."""
 POLL_S = 0.05
 MAX_FINAL_FETCHES = 3
 
 
 class Finale(abc.ABC):
-    """The end of training for any kind of exchange; subclasses move the model."""
+    """Decides whose model is final; `StreamingFinale` moves that model."""
 
     def __init__(
         self,
-        peers: Peers,
+        peers: NetworkPeers,
         name: str,
         final_path: Path | None,
         check_every: int,
         log: logs.Sink,
     ) -> None:
         """`final_path` keeps the final model; it is checked every so many steps."""
-        self._network = peers if isinstance(peers, GroupPeers) else None
+        self._peers = peers
         self._name = name
         self._final_path = final_path
         self._check_every = check_every
@@ -71,13 +78,13 @@ class Finale(abc.ABC):
     def _adopt(self, path: Path, state: Any) -> Any:
         """Loads a serialized state, and moves the clock up to it."""
 
+    @abc.abstractmethod
     def _is_own_better(self, description: dict[str, Any]) -> bool:
         """Returns whether to decline the final model that has this description."""
-        return False
 
+    @abc.abstractmethod
     def _awaits_peers(self) -> bool:
         """Returns whether an island that has finished waits for a better model."""
-        return False
 
     @property
     def is_done(self) -> bool:
@@ -103,10 +110,10 @@ class Finale(abc.ABC):
     def _is_ending(self) -> bool:
         """Returns whether it is time for `_conclude`."""
         can_fetch = self._failed_fetches < MAX_FINAL_FETCHES
-        is_called = can_fetch and self._network and self._network.is_ending()
-        return bool(self._has_stored_final() or self.is_done or is_called)
+        is_called = can_fetch and self._peers.is_ending()
+        return self._has_stored_final() or self.is_done or is_called
 
-    def _conclude(self, state: Any, may_serve: bool = True) -> Any:
+    def _conclude(self, state: Any, may_serve: bool) -> Any:
         """Takes part in the end of training, and returns the state to continue with.
 
         The result is normally the group's final model, and this island then leaves the
@@ -127,7 +134,7 @@ class Finale(abc.ABC):
         active_at = time.monotonic()
         deadline = active_at + STATE_TIMEOUT_S
         while self._failed_fetches < MAX_FINAL_FETCHES:
-            stages = self._poll_stages(stage) | {self._name: stage}
+            stages = self._peers.poll_stages(stage) | {self._name: stage}
             if self._can_take_stored_final():
                 return self._adopt_stored_final(state, may_serve)
             if TRAINING in stages.values() or max(stages.values()) >= FINISHED:
@@ -152,14 +159,11 @@ class Finale(abc.ABC):
             self._serve(state)
             time.sleep(POLL_S)
         self._declined.clear()
-        self._poll_stages(TRAINING)
+        self._peers.poll_stages(TRAINING)
         return state
 
-    def _poll_stages(self, stage: int) -> dict[str, int]:
-        return self._network.poll_stages(stage) if self._network else {}
-
     def _list_waiting(self, own_stage: int = FINISHED) -> list[str]:
-        stages = self._poll_stages(own_stage)
+        stages = self._peers.poll_stages(own_stage)
         return sorted(name for name, stage in stages.items() if stage != SERVING)
 
     def _has_stored_final(self) -> bool:

@@ -1,15 +1,9 @@
 """Stores the ancestors of an island's weights, for its next start."""
 
-import hashlib
 import json
 from pathlib import Path
 from typing import Any
 
-import chex
-import jax
-import numpy as np
-
-from jaxlab.islands import clock
 from jaxlab.islands.clock import Progress
 from jaxlab.islands.records import read_record
 from jaxlab.system.files import write_bytes
@@ -28,21 +22,7 @@ def load_lineage(out: Path) -> dict[str, Any]:
     return read_record(out / LINEAGE_FILE)
 
 
-def load_ancestors(out: Path, step: int) -> dict[str, int]:
-    """Returns the ancestors of the checkpoint of `step`; {} if none are stored."""
-    stored = clock.decode_progress(load_lineage(out))
-    return {} if stored is None else rewind_ancestors(stored, step)
-
-
 def rewind_ancestors(stored: Progress, step: int) -> dict[str, int]:
     """Returns the ancestors of the checkpoint that an island has saved at `step`."""
     ancestors = {k: min(n, step) for k, n in stored.ancestors.items()}
     return ancestors | {stored.island: step}
-
-
-def identify_weights(params: chex.ArrayTree) -> str:
-    """Returns the ID of the weights that a line of training starts from."""
-    digest = hashlib.sha256()
-    for x in jax.tree.leaves(params):
-        digest.update(np.asarray(x).tobytes())
-    return clock.ROOT + digest.hexdigest()[:16]

@@ -1,69 +1,32 @@
 """Makes a training loop of one's own an island, and leaves its optimizer as it is."""
 
-import dataclasses
-import hashlib
 import json
-import math
 from collections.abc import Iterator, Mapping
 from functools import partial
-from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
-import jax
 import jax.numpy as jnp
 import optax
 
 from jaxlab.errors import ConfigError
 from jaxlab.islands import bootstrap, clock
 from jaxlab.islands.clock import Progress
-from jaxlab.islands.config import ROUND_FIELDS, Island
+from jaxlab.islands.config import Island, reject_removed
 from jaxlab.islands.loop_state import (
     fill_arrays,
     list_arrays,
     select_optimized,
-    select_trained,
     update_in_place,
 )
 from jaxlab.islands.membership.profiles import Profile
-from jaxlab.islands.rounds.loop import RoundsExchange
 from jaxlab.islands.skipped_steps import SkippedSteps
 from jaxlab.islands.streaming.inner_momentum import measure_inner_momentum
 from jaxlab.islands.streaming.loop import LoopOptions, StreamingExchange
-from jaxlab.islands.transport.connect import connect_peers, describe_exchange
+from jaxlab.islands.transport.connect import connect_peers
 from jaxlab.parallel.multihost import broadcast_from_process_0, create_on_process_0
 from jaxlab.system import logs
-from jaxlab.system.auto import is_auto
 
 logger = logs.get_logger(__name__)
-
-
-class LoopExchange(Protocol):
-    """A method of exchange, built from `join`'s `params` and the `Island` config."""
-
-    shapes: list[tuple[str, tuple[int, ...]]]
-    """The dtype and shape of each array that is averaged."""
-
-    def open(
-        self,
-        trees: tuple[Any, ...],
-        peers: Any,
-        start: Progress,
-        final_path: Path | None,
-    ) -> None:
-        """Starts with the arguments of the first `sync`; only process 0 has `peers`."""
-        ...
-
-    def sync(self, step: int, arrays: list[Any]) -> tuple[list[Any], int]:
-        """Maps `list_arrays(trees)` after `step` to the arrays and step to resume."""
-        ...
-
-    def metrics(self) -> dict[str, float]:
-        """Returns the statistics, by their tags."""
-        ...
-
-    def close(self) -> None:
-        """Leaves the group."""
-        ...
 
 
 def join(
@@ -121,36 +84,20 @@ def join(
         raise ConfigError(f"start is {start}, and must be from 0 to steps, {steps}")
     if settings.get("max_mbit", 0) is None:
         del settings["max_mbit"]
-    config = _choose_exchange(Island(**settings), settings, params)
+    for name in settings:
+        reject_removed(name, f"the argument {name} of islands.join")
+    config = Island(**settings)
     config.check()
-    if jax.process_count() > 1 and not config.is_streaming:
-        raise ConfigError(
-            "an island that exchanges in rounds must be a single process; remove the "
-            "settings for rounds, and use float32 or bfloat16 parameters"
-        )
     if inner_momentum is not None and not 0 <= inner_momentum < 1:
         raise ConfigError(
             f"inner_momentum is {inner_momentum}, and must be at least 0 and below 1"
         )
-    is_given = {
-        "inner_momentum": bool(inner_momentum),
-        "mask": mask is not None,
-        "donate": donate,
-        "lineage": bool(lineage),
-        "optimizer": optimizer is not None,
-    }
-    if any(is_given.values()) and not config.is_streaming:
-        names = ", ".join(name for name in is_given if is_given[name])
-        raise ConfigError(
-            "some arguments are for streaming gossip, but this island exchanges in "
-            f"rounds: remove {names}"
-        )
-    if inner_momentum is None and config.is_streaming:
+    if inner_momentum is None:
         inner_momentum = _find_momentum(optimizer, params)
     # Peers' values arrive as JSON, so these must be in that form to compare equal.
     values = json.loads(json.dumps(dict(hyperparameters or {}), default=repr))
     profile = Profile(steps, 1, values, tuple(config.may_differ))
-    options = LoopOptions(float(inner_momentum or 0), mask, donate, lineage)
+    options = LoopOptions(float(inner_momentum), mask, donate, lineage)
     return IslandLoop(params, config, profile, start, options)
 
 
@@ -171,24 +118,6 @@ def _find_momentum(optimizer: Any, params: Any) -> float:
     return measure_inner_momentum(optimizer, select_optimized(params), remedy)
 
 
-def _choose_exchange(
-    config: Island, settings: Mapping[str, Any], params: Any
-) -> Island:
-    """Selects rounds if the settings, the dtypes or the live peers need them."""
-    dtypes = {jnp.result_type(x) for x in jax.tree.leaves(select_trained(params))}
-    wide = sorted(dtype.name for dtype in dtypes if dtype.itemsize > 4)
-    if is_auto(config, "exchange") and (wide or settings.keys() & set(ROUND_FIELDS)):
-        return dataclasses.replace(config, exchange="rounds")
-    if wide and config.is_streaming:
-        raise ConfigError(
-            f"streaming gossip computes in float32, but params has {wide[0]} arrays: "
-            'convert them, or pass exchange="rounds"'
-        )
-    if jax.process_count() == 1 and config.should_join_rounds():
-        return dataclasses.replace(config, exchange="rounds")
-    return config
-
-
 class IslandLoop:
     """The steps of an island, as returned by `join`.
 
@@ -206,20 +135,16 @@ class IslandLoop:
         config: Island,
         profile: Profile,
         start: int,
-        options: LoopOptions | None = None,
+        options: LoopOptions,
     ):
         """Connects; use `join`."""
-        options = options or LoopOptions()
         self._skipped_steps = SkippedSteps()
-        self._exchange: LoopExchange = (
-            StreamingExchange(params, config, options, self._skipped_steps)
-            if config.is_streaming
-            else RoundsExchange(params, config)
-        )
+        self._exchange = StreamingExchange(params, options, self._skipped_steps)
         if not self._exchange.shapes:
             raise ConfigError("params has no floating-point arrays to average")
+        _check_precision(self._exchange.shapes)
         name = config.resolved_name()
-        fingerprint = _fingerprint(self._exchange.shapes, config)
+        fingerprint = bootstrap.fingerprint_loop(self._exchange.shapes)
         self._final_path = bootstrap.locate_final(
             config.rendezvous, fingerprint, profile
         )
@@ -284,7 +209,7 @@ class IslandLoop:
     def metrics(self) -> dict[str, float]:
         """Returns the statistics of streaming gossip, by their tags in TensorBoard.
 
-        They are empty before the first `sync`, with rounds, and on all processes but 0.
+        They are empty before the first `sync`, and on all processes but 0.
         """
         return self._exchange.metrics() if self._is_open else {}
 
@@ -292,9 +217,9 @@ class IslandLoop:
         """Returns the identity of the weights that `sync` last returned.
 
         Store it with each checkpoint, and pass it to `join` when resuming. Only process
-        0 has it and needs it. With rounds it is empty.
+        0 has it and needs it.
         """
-        if self._is_open and isinstance(self._exchange, StreamingExchange):
+        if self._is_open:
             return self._exchange.lineage()
         return self._start_lineage
 
@@ -306,8 +231,11 @@ class IslandLoop:
             self._peers.leave()
 
 
-def _fingerprint(shapes: list[tuple[str, tuple[int, ...]]], config: Island) -> str:
-    shared = shapes, config.inner_steps, config.fragments, config.outer_kwargs()
-    digest = hashlib.sha256(json.dumps(shared).encode()).hexdigest()[:8]
-    size = sum(math.prod(shape) for _, shape in shapes)
-    return f"a loop with {size:,} weights, {describe_exchange(config)} ({digest})"
+def _check_precision(shapes: list[tuple[str, tuple[int, ...]]]) -> None:
+    """Raises ConfigError if an exchange would round the arrays, or drop a part."""
+    for dtype, _ in shapes:
+        if jnp.dtype(dtype).itemsize > 4:
+            raise ConfigError(
+                f"islands exchange in float32, but params has {dtype} arrays: convert "
+                "them, or exclude them with mask"
+            )

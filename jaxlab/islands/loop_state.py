@@ -21,11 +21,6 @@ def fill_arrays(tree: Any, arrays: list[Any]) -> Any:
     return jax.tree.map(lambda x: next(remaining) if _is_array(x) else x, tree)
 
 
-def remove_arrays(trees: tuple[Any, ...]) -> Any:
-    """Returns a template for `fill_arrays` that keeps no arrays alive."""
-    return jax.tree.map(lambda x: np.zeros(()) if _is_array(x) else x, trees)
-
-
 def select_trained(params: Any) -> Any:
     """Replaces by None all but floating-point arrays, and NNX state but `Param`."""
     nnx: Any = sys.modules.get("flax.nnx")

@@ -1,6 +1,5 @@
 """Connects a training run to its peers, with the settings that they compare."""
 
-import hashlib
 import json
 from pathlib import Path
 from typing import Any
@@ -10,25 +9,18 @@ from jaxlab.core.state import parameter_count
 from jaxlab.errors import ConfigError
 from jaxlab.islands import bootstrap, data_offset
 from jaxlab.islands.membership import profiles
-from jaxlab.islands.transport.connect import (
-    NetworkPeers,
-    connect_peers,
-    describe_exchange,
-)
+from jaxlab.islands.transport.connect import NetworkPeers, connect_peers
 from jaxlab.storage import require_local
-from jaxlab.strategies.base import (
-    ProgramSpec,
-)
+from jaxlab.strategies.base import ProgramSpec
 
 
 def locate_final(
     settings: Any, program: ProgramSpec, description: dict[str, Any]
 ) -> Path | None:
     """Returns the file for the final model; None if the store is Redis."""
-    arguments = settings, program, description
-    return bootstrap.locate_final(
-        settings.rendezvous, _fingerprint(*arguments), build_profile(*arguments)
-    )
+    fingerprint = _fingerprint(program, description)
+    profile = build_profile(settings, program, description)
+    return bootstrap.locate_final(settings.rendezvous, fingerprint, profile)
 
 
 def connect_run(
@@ -38,7 +30,7 @@ def connect_run(
     return connect_peers(
         settings.rendezvous,
         settings.resolved_name(),
-        _fingerprint(settings, program, description),
+        _fingerprint(program, description),
         address=settings.address,
         relay=settings.relay,
         key=settings.key,
@@ -47,26 +39,9 @@ def connect_run(
     )
 
 
-def _fingerprint(
-    settings: Any, program: ProgramSpec, description: dict[str, Any]
-) -> str:
-    """Summarizes everything that must be equal for two islands to average."""
-    # Peers compare this text, so rewording it would separate jaxlab versions.
-    shared_settings = (
-        program.run.seed,
-        settings.inner_steps,
-        settings.fragments,
-        settings.outer_kwargs(),
-    )
-    digest = hashlib.sha256(
-        json.dumps([description["model"], shared_settings]).encode()
-    )
-    return (
-        f"{description['model'].get('type', 'a model')} of "
-        f"{parameter_count(program.weight_shapes):,} weights "
-        f"with seed {program.run.seed}, {describe_exchange(settings)} "
-        f"({digest.hexdigest()[:8]})"
-    )
+def _fingerprint(program: ProgramSpec, description: dict[str, Any]) -> str:
+    weights = parameter_count(program.weight_shapes)
+    return bootstrap.fingerprint_run(description["model"], weights, program.run.seed)
 
 
 def build_profile(
@@ -94,7 +69,7 @@ def build_profile(
 def _flatten_config(name: str, value: Any) -> dict[str, Any]:
     """Returns the fields of a config's JSON by dotted name, without file names."""
     # Unlike `system.flatten`, this keeps a field that is a plain dict as
-    # one value. Peers of other jaxlab versions compare these names.
+    # one value. The names of stored final models depend on these names.
     if not (isinstance(value, dict) and "type" in value):
         return {name: value}
     fields = [

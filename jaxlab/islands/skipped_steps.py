@@ -1,4 +1,4 @@
-"""Advances optimizer counters that do not count steps, when an island skips ahead.
+"""Advances an optimizer's counters when an island skips ahead.
 
 `optax.MultiSteps` counts updates, and a schedule-free optimizer sums their weights.
 Neither state records how much one step adds, so that is measured on the island's own
@@ -13,11 +13,36 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
+import chex
 import jax
 import numpy as np
 import optax
 
-from jaxlab.optim.islands import advance_schedules
+
+def advance_schedules(state: optax.OptState, steps: chex.Numeric) -> optax.OptState:
+    """Moves the schedules in an optimizer state forward by `steps`.
+
+    A schedule reads a field named `count`, or a schedule-free optimizer's `step_count`.
+    One that stands next to an average counts its terms instead, and stays. So does all
+    within `optax.MultiSteps`, which counts in other units.
+    """
+
+    def has_count(node: object) -> bool:
+        fields = getattr(node, "_fields", ())
+        wrappers = optax.MultiStepsState | optax.contrib.ScheduleFreeState
+        return "count" in fields or isinstance(node, wrappers)
+
+    def advance(node: Any) -> Any:
+        if not has_count(node) or isinstance(node, optax.MultiStepsState):
+            return node
+        node = node._make(advance_schedules(field, steps) for field in node)
+        if {"mu", "nu", "ema", "m", "v", "avg_value"} & {*node._fields}:
+            return node
+        name = "count" if "count" in node._fields else "step_count"
+        count = jax.tree.map(lambda n: n + steps, getattr(node, name))
+        return node._replace(**{name: count})
+
+    return jax.tree.map(advance, state, is_leaf=has_count)
 
 
 class SkippedSteps:

@@ -1,4 +1,4 @@
-"""The equations of the outer step, shared by in-program replicas and islands.
+"""The equations of the outer step of NoLoCo and DiLoCo.
 
 See `jaxlab.optim.noloco` for the notation. Equation numbers are those of the NoLoCo
 paper, arXiv 2506.10911.

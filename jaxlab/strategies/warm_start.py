@@ -1,8 +1,9 @@
 """Converts a train state between data parallelism, NoLoCo, DiLoCo and islands.
 
 They share one model's state: step, weights, EMA and the inner optimizer's state. NoLoCo
-and islands wrap the last in an outer state, and NoLoCo adds a replica axis. A warm
-start averages the stored replicas into one model, and starts a new outer state there.
+wraps the last in an outer state, and adds a replica axis. An island that was stored in
+rounds has an outer state too. A warm start averages the stored replicas into one model,
+and starts a new outer state there.
 """
 
 import math

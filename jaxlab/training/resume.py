@@ -19,7 +19,6 @@ from jaxlab.config_json import infer_release
 from jaxlab.core.model import implements
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.optimizers import SupportsSchedule, get_inner, is_muon, replace_inner
-from jaxlab.system.auto import is_auto
 from jaxlab.training.saved_run import stored_description
 
 BATCHES_FILE = "batches.json"
@@ -225,36 +224,6 @@ def pin_smoothing(run: config.Run) -> config.Run:
         return run
     gossip = dataclasses.replace(gossip, momentum=before.momentum, direct=before.direct)
     return dataclasses.replace(run, optimizer=gossip)
-
-
-def pin_exchange(run: config.Run) -> config.Run:
-    """Makes an island exchange in rounds if it did so before, or if its peers do.
-
-    This applies only to an island that streams by default, because its config names no
-    method of exchange. If the run folder's stored config used rounds, its settings for
-    the rounds are taken over. Otherwise `joins_rounds` decides.
-    """
-    island = run.island
-    if island is None or not (island.is_streaming and is_auto(island, "exchange")):
-        return run
-    previous = load_previous_config(run)
-    if previous and previous.island and not previous.island.is_streaming:
-        island = island.with_rounds_of(previous.island)
-    elif joins_rounds(run):
-        island = dataclasses.replace(island, exchange="rounds")
-    return dataclasses.replace(run, island=island)
-
-
-def joins_rounds(run: config.Run) -> bool:
-    """Returns whether a new island should exchange in rounds because its peers do.
-
-    That is so if the run folder has no island's config yet, the config names no method
-    of exchange, and a live peer uses rounds.
-    """
-    if run.island is None:
-        return False
-    previous = load_previous_config(run)
-    return not (previous and previous.island) and run.island.should_join_rounds()
 
 
 def describe_new_order(run: config.Run, tokens: data.Tokens) -> str | None:

@@ -347,11 +347,6 @@ def _make_layout(program: Program) -> dict[str, dict[str, str]]:
         layout["Overlap"] = {"Collectives, and the overlapped ones": "overlap/"}
     if program.run.island:
         layout["Island"] = {
-            "Rounds, and those without a partner": "island/(rounds|alone)",
-            "Distance to the partner": "island/distance",
-        }
-    if program.run.island and program.run.island.is_streaming:
-        layout["Island"] = {
             "Mbit/s sent, by link": "island/link_mbit_sent/",
             "Steps between exchanges": "island/(interval|link_interval/)",
             "Distance to the neighbors": "island/(distance|link_distance/)",

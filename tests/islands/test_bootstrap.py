@@ -1,5 +1,6 @@
-"""Tests data offsets, the choice of a joining island's state, and config checks."""
+"""Tests data offsets, stored lineages, and config checks."""
 
+import shutil
 import types
 
 import numpy as np
@@ -7,13 +8,12 @@ import pytest
 
 from jaxlab import config
 from jaxlab.errors import ConfigError
-from jaxlab.islands import data_offset, lineage, run_connection
+from jaxlab.islands import connect_peers, data_offset, lineage, run_connection
 from jaxlab.islands.clock import Progress
 from jaxlab.islands.config import Island
 from jaxlab.islands.membership import profiles
-from jaxlab.islands.rounds import member
+from jaxlab.islands.streaming import identity
 from jaxlab.training.inputs import checks
-from tests.islands.support.in_memory import InMemoryGroup, InMemoryPeers
 from tests.support.runs import tiny
 
 
@@ -23,37 +23,30 @@ def test_data_offsets_are_spread_evenly(count):
     assert starts[0] == 0 and np.diff([*starts, 1]).min() > 1 / (2 * count)
 
 
-def test_data_offset_is_unique_and_survives_restarts(tmp_path):
-    group = InMemoryGroup()
+def assign_offset(out, store, name, log=print):
+    """Starts an island, and returns its data offset."""
+    peers = connect_peers(str(store), name, "model")
+    try:
+        return data_offset.assign_data_offset(out, peers, name, log)
+    finally:
+        peers.leave()
 
+
+def test_data_offset_is_unique_and_survives_restarts(tmp_path):
     def offset(name):
         (tmp_path / name).mkdir(exist_ok=True)
-        return data_offset.assign_data_offset(
-            tmp_path / name, InMemoryPeers(group, name)
-        )
+        return assign_offset(tmp_path / name, tmp_path / "group", name)
 
     assert [offset(name) for name in "ababc"] == [0, 0.5, 0, 0.5, 0.25]
     (tmp_path / "c/island.json").write_text('{"start": 0.3, "width": 0.5}')  # no ticket
     assert [offset("c"), offset("c")] == [0.3, 0.3]
 
 
-@pytest.mark.parametrize(
-    ("step", "rounds", "behind"),
-    [(100, None, False), (100, 0, False), (100, 8, False), (100, 9, True)],
-)
-def test_island_is_behind_only_beyond_max_lag(tmp_path, step, rounds, behind):
-    assert make_member(tmp_path)._is_behind(step, rounds) == behind
-
-
-def test_island_far_ahead_of_its_peers_keeps_its_state(tmp_path):
-    assert not make_member(tmp_path)._is_behind(1000, 2)
-
-
 @pytest.mark.parametrize("is_old", [False, True])
 def test_copied_folder_gets_its_own_data_offset(tmp_path, is_old):
     def offset(name):  # each time in a store that has lost its tickets
-        peers = InMemoryPeers(InMemoryGroup(), name)
-        return data_offset.assign_data_offset(tmp_path, peers, name, lines.append)
+        shutil.rmtree(tmp_path / "group", ignore_errors=True)
+        return assign_offset(tmp_path, tmp_path / "group", name, lines.append)
 
     lines = []
     if is_old:
@@ -67,11 +60,16 @@ def test_copied_folder_gets_its_own_data_offset(tmp_path, is_old):
 
 
 def test_lineage_is_cut_back_to_the_restored_step(tmp_path):
-    assert lineage.load_ancestors(tmp_path, 50) == {}
+    def load_ancestors():
+        start = Progress("a/2", 50, 100, {})
+        history = identity.start_history(start, "root", lineage.load_lineage(tmp_path))
+        return history.progress.ancestors
+
+    assert load_ancestors() == {"root": 50}
     lineage.save_lineage(tmp_path, Progress("a/1", 30, 100, {"b/1": 20, "c/1": 70}))
-    assert lineage.load_ancestors(tmp_path, 50) == {"a/1": 50, "b/1": 20, "c/1": 50}
+    assert load_ancestors() == {"a/1": 50, "b/1": 20, "c/1": 50}
     (tmp_path / lineage.LINEAGE_FILE).write_text("")  # after a power failure
-    assert lineage.load_ancestors(tmp_path, 50) == {}
+    assert load_ancestors() == {"root": 50}
 
 
 @pytest.mark.parametrize(
@@ -105,30 +103,6 @@ def make_profile(tmp_path, **fields):
     run = tiny(tmp_path, **{"island": Island()} | fields)
     program = types.SimpleNamespace(run=run, abstract=None, weight_shapes=None)
     return run_connection.build_profile(run.island, program, {})
-
-
-def make_member(tmp_path):
-    """Returns a member that has not joined yet."""
-    program = types.SimpleNamespace(
-        run=tiny(tmp_path), abstract=None, weight_shapes=None
-    )
-    settings = Island(name="a", inner_steps=20)
-    return member.Member(
-        settings, program, lambda x: x, {}, print, InMemoryPeers(InMemoryGroup(), "a")
-    )
-
-
-@pytest.mark.parametrize(
-    ("fields", "message"),
-    [
-        (dict(inner_steps=5, delay=5), "delay is 5"),
-        (dict(fragments=0), "fragments is 0"),
-        (dict(momentum=0.9), "unstable"),
-    ],
-)
-def test_invalid_settings_are_rejected(fields, message):
-    with pytest.raises(ConfigError, match=message):
-        Island(**fields).replicas(config.AdamW().build(10), None, 0)
 
 
 def test_island_rejects_a_replicated_optimizer(tmp_path):

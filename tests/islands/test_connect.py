@@ -3,26 +3,21 @@
 import contextlib
 import itertools
 import json
+import os
 import queue
 import socket
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
-import ml_dtypes
-import numpy as np
 import pytest
 
 from jaxlab import cli
 from jaxlab.errors import UserError
 from jaxlab.islands.membership import leases, status
 from jaxlab.islands.membership.rendezvous import open_store
-from jaxlab.islands.peers import Message, Peers
-from jaxlab.islands.transport import chunking, messages, relay
+from jaxlab.islands.transport import messages, relay
 from jaxlab.islands.transport.connect import (
     connect_peers,
-    has_peers_in_rounds,
     load_group_keys,
 )
 from jaxlab.system import channel
@@ -30,17 +25,6 @@ from tests.support.redis_server import server
 from tests.support.waiting import PATIENCE_S, wait_until
 
 TERM = 2.0
-
-
-def message(value, outer_round=0, fragment=0):
-    arrays = (
-        np.full((3, 5), value, ml_dtypes.bfloat16),
-        np.full((), value, np.float32),
-        np.zeros((0, 4), np.float32),
-        np.arange(200_000, dtype=np.int32).reshape(2, -1).T + value,
-        np.full(7, value, np.int8),
-    )
-    return Message(outer_round, fragment, 0.5 + value, arrays)
 
 
 @pytest.fixture
@@ -65,89 +49,6 @@ def run_concurrently(*calls):
 
 
 @pytest.mark.slow
-def test_exchanges_any_dtype_and_concurrent_fragments(join):
-    a, b = join("a"), join("b")
-    assert isinstance(a, Peers)
-    received = run_concurrently(
-        lambda: a.swap(message(1, 5), 30.0),
-        lambda: b.swap(message(2, 9), 30.0),
-        lambda: a.swap(message(3, 6, fragment=1), 30.0),
-        lambda: b.swap(message(4, 8, fragment=1), 30.0, lambda: message(6, 7, 1)),
-    )
-    sent = [message(2, 9), message(1, 5), message(6, 7, 1), message(3, 6, 1)]
-    for actual, expected in zip(received, sent, strict=True):
-        assert actual[:3] == expected[:3]
-        for x, y in zip(actual.arrays, expected.arrays, strict=True):
-            assert x.dtype == y.dtype and x.shape == y.shape
-            np.testing.assert_array_equal(x, y)
-
-
-@pytest.mark.slow
-def test_early_chunk_requests_are_served_without_retransmission(join, monkeypatch):
-    monkeypatch.setattr(chunking, "RETRY_AFTER_S", float("inf"))
-    a, b = join("a"), join("b")
-
-    def late():
-        time.sleep(0.3)
-        return message(3)
-
-    received = run_concurrently(
-        lambda: a.swap(message(1), 30.0, late), lambda: b.swap(message(2), 30.0)
-    )
-    assert [x.weight for x in received] == [2.5, 3.5]
-
-
-def test_exchange_without_peers_times_out(join):
-    a = join("a")
-    assert a.swap(message(1), 0.3) is None
-    assert a.fetch(5.0) is None
-    a.leave()
-    assert a.swap(message(1), 30.0) is None
-
-
-def test_error_in_fresh_reaches_the_caller(join):
-    a, b = join("a"), join("b")
-
-    def broken():
-        raise ValueError("no weights")
-
-    with ThreadPoolExecutor() as pool:
-        other = pool.submit(lambda: b.swap(message(2), 30.0))
-        with pytest.raises(ValueError, match="no weights"):
-            a.swap(message(1), 30.0, broken)
-        b.leave()
-        assert other.result() is None
-
-
-@pytest.mark.slow
-def test_mismatched_array_layouts_are_rejected_by_both(join, caplog):
-    a, b = join("a"), join("b")
-    other = Message(0, 0, 1.0, (np.zeros(3, np.float32),))
-    with ThreadPoolExecutor() as pool:
-        swaps = pool.submit(a.swap, message(1), 30.0), pool.submit(b.swap, other, 30.0)
-        wait_until(lambda: "different dtypes" in caplog.text or swaps[0].done())
-        run_concurrently(a.leave, b.leave)  # a transfer in progress would finish
-    assert [swap.result() for swap in swaps] == [None, None]
-    assert "has different dtypes or shapes in fragment 0" in caplog.text
-
-
-@pytest.mark.slow
-def test_joining_island_fetches_the_most_advanced_state(join):
-    a, b = join("a"), join("b")
-    run_concurrently(
-        lambda: a.swap(message(1, 4), 30.0), lambda: b.swap(message(2, 9), 30.0)
-    )
-    states = {"a": b"a" * 10, "b": np.arange(10**6, dtype=np.int32).tobytes()}
-    a.share(lambda: states["a"])
-    b.share(lambda: states["b"])
-    wait_until(lambda: a.place() == 9 and b.place() == 4)
-    c = join("c")
-    wait_until(lambda: sum(x.shares for x in c._peers.values()) == 2)
-    assert c.place() == 9
-    assert c.fetch(30.0) == states["b"]
-
-
-@pytest.mark.slow
 def test_tickets_are_unique(join):
     islands = [join(name) for name in "abc"]
     assert sorted(run_concurrently(*(island.ticket for island in islands))) == [0, 1, 2]
@@ -168,11 +69,27 @@ def test_incompatible_islands_are_rejected_with_the_reason(join, tmp_path, monke
         join("b", key=str(tmp_path / "new.key"))
     with monkeypatch.context() as patch:
         patch.setattr(leases, "PROTOCOL_VERSION", 7)
-        with pytest.raises(UserError, match="version 2, but this one uses 7"):
+        with pytest.raises(UserError, match="version 3, but this one uses 7"):
             join("b")
     monkeypatch.setattr(socket, "gethostname", lambda: "elsewhere")
     with pytest.raises(UserError, match="island b is reachable only from elsewhere"):
         join("b")
+
+
+@pytest.mark.slow
+def test_peer_of_an_earlier_release_is_rejected(join, tmp_path, monkeypatch, caplog):
+    """It is found when this island joins, or later if both join at the same moment."""
+    b = join("b")
+    with monkeypatch.context() as patch:
+        patch.setattr(leases, "PROTOCOL_VERSION", 2)
+        patch.setattr(leases, "discover_members", lambda store: {})
+        join("a")
+    text = "island a uses protocol version 2, but this one uses 3: install the same"
+    wait_until(lambda: text in caplog.text)
+    assert not b.list_live()
+    b.leave()
+    with pytest.raises(UserError, match=text):
+        join("c")
 
 
 def test_invalid_stores_and_addresses_are_rejected(join, tmp_path):
@@ -194,11 +111,17 @@ def test_invalid_stores_and_addresses_are_rejected(join, tmp_path):
                 join("a", **options)
 
 
-def exchange_once(a, b):
-    """Returns the messages that two islands receive from each other."""
-    return run_concurrently(
-        lambda: a.swap(message(1), 30.0), lambda: b.swap(message(2), 30.0)
+def check_exchange(a, b):
+    """Checks that two islands receive each other's message of several chunks."""
+    wait_until(
+        lambda: b.id in a.list_live().values() and a.id in b.list_live().values()
     )
+    sent = {x.id: os.urandom(3 * messages.CHUNK_BYTES + 1) for x in (a, b)}
+    for sender, receiver in (a, b), (b, a):
+        sender.streams.send(receiver.id, sent[sender.id])
+    for sender, receiver in (a, b), (b, a):
+        received = wait_until(receiver.streams.take_messages)
+        assert received == [(sender.id, sent[sender.id])]
 
 
 @contextlib.contextmanager
@@ -220,14 +143,12 @@ def test_relayed_and_direct_islands_exchange(join, tmp_path):
     with running_relay(tmp_path / "group") as address:
         a, b, c = join("a", relay=address), join("b", relay=address), join("c")
         for pair in (a, b), (b, c), (c, a):
-            received = exchange_once(*pair)
-            assert [actual.weight for actual in received] == [2.5, 1.5]
-            np.testing.assert_array_equal(received[0].arrays[3], message(2).arrays[3])
+            check_exchange(*pair)
         b.leave()  # a must remain reachable at the same address
         wait_until(lambda: len(c._peers) == 1)
-        assert all(exchange_once(a, c))
+        check_exchange(a, c)
     with running_relay(tmp_path / "group", address):  # restarted
-        assert all(exchange_once(a, c))
+        check_exchange(a, c)
 
 
 def test_relay_of_another_group_is_rejected(join, tmp_path, monkeypatch):
@@ -236,15 +157,6 @@ def test_relay_of_another_group_is_rejected(join, tmp_path, monkeypatch):
         with pytest.raises(UserError, match=f"no relay answers at {address}: start"):
             join("a", relay=address)
     assert not open_store(str(tmp_path / "group")).read()
-
-
-def test_store_that_a_peer_creates_during_a_read_is_a_new_group(tmp_path, monkeypatch):
-    def list_too_early(folder):
-        folder.mkdir()
-        raise FileNotFoundError(folder)
-
-    monkeypatch.setattr(Path, "iterdir", list_too_early)
-    assert not has_peers_in_rounds(str(tmp_path))
 
 
 def lease_of(island, name, address):
@@ -257,7 +169,7 @@ def test_unresponsive_peer_is_skipped(join, tmp_path):
     a, store = join("a"), open_store(str(tmp_path / "group"))
     with socket.create_server(("127.0.0.1", 0)) as silent:
         address = f"tcp://127.0.0.1:{silent.getsockname()[1]}"
-        lease = lease_of(a, "z", address)._replace(shares=True, round=99)
+        lease = lease_of(a, "z", address)
         left = threading.Event()
 
         def renew():
@@ -268,16 +180,15 @@ def test_unresponsive_peer_is_skipped(join, tmp_path):
 
         with ThreadPoolExecutor() as pool:
             pool.submit(renew)
-            wait_until(lambda: a.place() == 99)
-            with pytest.raises(
-                UserError, match=r"no island sent its state \(asked: z\)"
-            ):
-                a.fetch(1.0)
-            assert a.swap(message(1), 0.5) is None
-            b = join("b")
-            assert all(exchange_once(a, b))
-            left.set()
-    wait_until(lambda: a.place() == 0)  # its lease has expired
+            try:
+                silent_id = wait_until(a.list_live)["z"]
+                a.streams.send(silent_id, bytes(10**6))
+                b = join("b")
+                check_exchange(a, b)
+                assert a.list_reached() == {b.id}
+            finally:
+                left.set()
+    wait_until(lambda: "z" not in a.list_live())  # its lease has expired
 
 
 def test_malformed_and_oversized_packets_are_ignored(join, tmp_path):
@@ -291,16 +202,16 @@ def test_malformed_and_oversized_packets_are_ignored(join, tmp_path):
         for data in [
             b"",
             b"\x80\x04K\x01.",
-            pack({"kind": "Open", "body": {"by": incarnation, "is": ["0", 1]}}),
-            pack({"kind": "Open", "body": {"by": "nobody", "is": [0, 1]}}),
-            pack({"kind": "Get", "body": {"by": incarnation, "is": [2**63, -5]}}),
-            pack({"kind": "Part", "body": {"by": incarnation, "is": [1, 0, b"x"]}}),
-            pack({"kind": "Here", "body": {"by": incarnation, "is": [1, 2**62]}}),
+            pack({"kind": "Ack", "body": {"by": incarnation, "is": ["0"]}}),
+            pack({"kind": "Ack", "body": {"by": incarnation, "is": [0, 1]}}),
+            pack({"kind": "Ack", "body": {"by": incarnation, "is": [-5]}}),
+            pack({"kind": "Bye", "body": {"by": "nobody", "is": []}}),
+            pack({"kind": "Chunk", "body": {"by": incarnation, "is": [1, 0, b"x"]}}),
             pack({"kind": "Exit", "body": {"by": incarnation, "is": []}}),
             b"\xc1" * (messages.CODEC.largest + 1),
         ]:
             assert raw_client.send("", {"data": data}, b"a")
-        assert [actual.weight for actual in exchange_once(a, b)] == [2.5, 1.5]
+        check_exchange(a, b)
 
 
 @pytest.mark.slow
@@ -311,12 +222,12 @@ def test_group_survives_a_redis_restart(join, tmp_path):
         a, b = join("a", **options), join("b", **options)
         join("a", where=f"{redis.address}#other", key=str(tmp_path / "other"))
         assert [a.ticket(), b.ticket()] == [0, 1]
-        wait_until(lambda: a.place() == 0)  # it has seen the other
+        wait_until(a.list_live)  # it has seen the other
         redis.stop()
         with pytest.raises(UserError, match=f"127.0.0.1:{redis.port} failed") as error:
             join("c", **options)
         assert "secret" not in str(error.value)
-        assert all(exchange_once(a, b))
+        check_exchange(a, b)
         redis.start()
         wait_until(lambda: len(open_store(options["where"]).read()) == 2)
         c = join("c", **options)
@@ -369,21 +280,20 @@ def test_lease_liveness_depends_on_renewals_not_clocks():
 
 def test_status_table_format():
     lease = leases.Lease("a", "1", "tcp://10.0.0.1:5", "one", 1, "m", "k", 10.0)
-    ahead = lease._replace(
-        name="b", round=12, pace=4.0, swaps=3, partner="a", sent=1_234_567, rate=1e6
-    )
+    ahead = lease._replace(name="b", sent=1_234_567)
+    reports = {"b": {"step": 12, "interval": 2.5, "overhead": 0.04}}
     observed = {
         "b": leases.ObservedLease(ahead, 1.0),
         "a": leases.ObservedLease(lease, 30.0),
     }
     _, one, other = [
-        line.split() for line in status.format_status(observed).splitlines()
+        line.split() for line in status.format_status(observed, reports).splitlines()
     ]
     assert " ".join(one) == (
-        "a silent for 30 s or more - - - 0 - 0 B 0 B - 10.0.0.1:5 on one"
+        "a silent for 30 s or more - - - 0 B 0 B 10.0.0.1:5 on one"
     )
     assert " ".join(other) == (
-        "b alive 12 0 4 s 3 a 1.23 MB 0 B 8 Mbit/s 10.0.0.1:5 on one"
+        "b alive 12 2.5 steps 4.0% 1.23 MB 0 B 10.0.0.1:5 on one"
     )
     relayed = leases.ObservedLease(lease._replace(relayed=True), 1.0)
-    assert status.format_status({"a": relayed}).endswith("one via 10.0.0.1:5")
+    assert status.format_status({"a": relayed}, {}).endswith("one via 10.0.0.1:5")

@@ -130,18 +130,15 @@ def test_exchange_reduces_only_the_larger_debt():
     assert outer_rates.reduce_debt(10.0, 10 - math.pi, 0.5) == pytest.approx(0.9 * 9)
 
 
-def start_joining(offers_shared):
+def start_joining():
     """Returns a new island with shared arrays, and its plan on meeting an old one."""
     sizes = SIZES._replace(has_shared=True)
     planner = Planner("a", make_progress("a", 0), sizes, TUNING)
-    status = make_status(500)
-    if offers_shared:
-        status.progress["shared"] = True
-    return planner, deliver(planner, 1, status)
+    return planner, deliver(planner, 1, make_status(500))
 
 
 def test_shared_arrays_are_fetched_before_the_weights_and_despite_a_refusal():
-    planner, plan = start_joining(offers_shared=True)
+    planner, plan = start_joining()
     [first] = select(plan, SharedRequest)
     plan = deliver(planner, 2, SharedBlock(first.number, 501, False, b"abc"))
     [second] = select(plan, SharedRequest)
@@ -151,16 +148,3 @@ def test_shared_arrays_are_fetched_before_the_weights_and_despite_a_refusal():
     assert third.offset == 3 and not select(plan, Request)
     plan = deliver(planner, 4, SharedBlock(third.number, 503, True, b"d"))
     assert plan.shared_blocks == [(3, b"d")] and select(plan, Request)
-
-
-def test_island_of_an_earlier_release_is_not_asked_for_shared_arrays():
-    planner, plan = start_joining(offers_shared=False)
-    for step in range(2, 6):
-        assert not select(plan, SharedRequest)
-        requests = select(plan, Request)
-        replies = [Reply(x.number, 500, 0.0, 0.0, bytes(8)) for x in requests]
-        plan = deliver(planner, step, *replies)
-        if plan.adopted_from:
-            break
-    assert plan.adopted_from == "b" and not plan.adopts_shared
-    assert any("adopts only the weights" in text for text in plan.warnings)

@@ -10,7 +10,7 @@ import jax.numpy as jnp
 import pytest
 
 from jaxlab import islands
-from jaxlab.islands.membership.leases import PINGS_MARK, Lease
+from jaxlab.islands.membership.leases import Lease
 from jaxlab.islands.transport.reachability import Reachability
 from tests.support.waiting import PATIENCE_S, wait_until
 
@@ -25,7 +25,6 @@ class Pair:
         self.warnings = {"a": [], "b": []}
         self.ends = {k: Reachability(x.append) for k, x in self.warnings.items()}
         a = Lease("a", "1", "tcp://10.0.0.1:5", "one", 2, "m", "k", 10.0)
-        a = a._replace(life="1" + PINGS_MARK)
         b = a._replace(name="b", address="tcp://10.0.0.2:6", host="two", **fields_of_b)
         for own, other in (a, b), (b, a):
             self.ends[own.name].start(own)
@@ -61,7 +60,7 @@ def test_being_cut_off_is_reported():
         assert not pair.run(100) and not a.reached and not pair.ends["b"].reached
         pair.closed = set()
         assert pair.run(2) == ["island a reaches island b again"]
-        assert not pair.run(100) and a.reached == {"b/1p"}
+        assert not pair.run(100) and a.reached == {"b/1"}
 
     pair.has_store = False
     a.record_store_error("the disk is gone")
@@ -78,7 +77,7 @@ def test_being_cut_off_is_reported():
     assert "has lost island b" in warning and "restart it" in warning
 
 
-def test_pauses_short_outages_and_earlier_versions_give_no_warning():
+def test_pauses_and_short_outages_give_no_warning():
     pair = Pair()
     pair.run(2)
     pair.now += 3600
@@ -87,9 +86,6 @@ def test_pauses_short_outages_and_earlier_versions_give_no_warning():
     assert not pair.run(6)
     pair.closed = set()
     pair.has_store = True
-    assert not pair.run(100)
-    pair = Pair(life="1")
-    pair.closed = {"b"}
     assert not pair.run(100)
 
 

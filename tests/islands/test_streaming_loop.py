@@ -1,7 +1,5 @@
-"""Tests own loops as streaming islands on real sockets, and the choice of method."""
+"""Tests own loops as streaming islands on real sockets."""
 
-import dataclasses
-import json
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -14,7 +12,6 @@ import pytest
 
 from jaxlab import config, islands
 from jaxlab.commands import islands as command
-from jaxlab.config_json import from_json, to_json
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.islands import bootstrap, finale, loop_state
 from jaxlab.islands.membership import leases
@@ -24,92 +21,30 @@ from jaxlab.islands.streaming import loop as streaming_loop
 from jaxlab.islands.streaming.standing import Standing
 from jaxlab.islands.transport import connect, relay
 from jaxlab.optimizers import find_momentum
-from jaxlab.training import resume
-from tests.support.runs import tiny
 from tests.support.waiting import PATIENCE_S, wait_until
-
-
-@pytest.mark.parametrize(
-    ("fields", "is_streaming"),
-    [
-        ({}, True),
-        ({"name": "a", "max_mbit": 5.0, "relay": "host"}, True),
-        ({"inner_steps": 50}, False),  # the default, but on purpose
-        ({"momentum": 0.5}, False),
-        ({"wire": "int8"}, False),
-        ({"nesterov": True}, False),
-        ({"exchange": "rounds"}, False),
-    ],
-)
-def test_setting_a_field_for_rounds_selects_them(fields, is_streaming):
-    island = config.Island(**fields)
-    replaced = dataclasses.replace(config.Island(), **fields)
-    stored = from_json(json.loads(json.dumps(to_json(island))))
-    for x in island, replaced, stored, dataclasses.replace(stored, name="b"):
-        x.check()
-        assert x.is_streaming == is_streaming
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("flag", ["inner-steps 50", "wire=int8", "no-nesterov"])
-def test_flag_for_rounds_selects_them_with_the_released_settings(flag):
-    assert not config.parse(f"gpt_tiny --island.{flag}".split()).island.is_streaming
-    run = config.parse(f"gpt_islands --island.{flag}".split())
-    assert (run.island.exchange, run.island.delay) == ("rounds", 2)
-    assert (run.optimizer.lr, run.optimizer.b1) == (3e-3, 0.9)
-
-
-def test_stored_run_keeps_its_rounds_unless_streaming_is_named(tmp_path):
-    old = config.Island(inner_steps=20, nesterov=True)
-    stored = to_json(tiny(tmp_path, out=str(tmp_path), island=old))
-    del stored["island"]["exchange"], stored["island"]["max_mbit"]
-    (tmp_path / "config.json").write_text(json.dumps(stored))
-    run = tiny(tmp_path, out=str(tmp_path), island=config.Island())
-    assert resume.pin_exchange(run).island == old
-    assert config.parse(["gpt_islands", "--out", str(tmp_path)]).optimizer.b1 == 0.9
-    run = dataclasses.replace(run, island=config.Island(exchange="streaming"))
-    assert resume.pin_exchange(run).island.is_streaming
 
 
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ({"exchange": "streaming", "delay": 2}, "delay is for exchanges in rounds"),
-        ({"inner_steps": 10, "max_mbit": 5.0}, "max_mbit is for streaming"),
         ({"max_mbit": -1.0}, "must be positive"),
         ({"inner_momentum": 1.0}, "must be at least 0 and below 1"),
-        ({"inner_steps": 10, "donate": True}, "are for streaming gossip"),
-        ({"exchange": "stream"}, "must be streaming or rounds"),
     ],
 )
-def test_contradictory_settings_are_rejected(settings, message):
-    with pytest.raises((ConfigError, TypeError), match=f"{message}|Literal"):
+def test_invalid_settings_are_rejected(settings, message):
+    with pytest.raises(ConfigError, match=message):
         islands.join(jnp.zeros(2), steps=1, **settings)
 
 
-def test_parameters_that_float32_cannot_hold_use_rounds(tmp_path):
-    params = jnp.zeros(2, jnp.complex64)
-    island = islands.join(params, steps=2, rendezvous=str(tmp_path), name="a")
-    for _ in island:
-        params = island.sync(params + 1j)
-    assert params.tolist() == [2j, 2j]
+def test_parameters_that_float32_cannot_hold_are_rejected_unless_masked(tmp_path):
+    params = {"w": jnp.zeros(2), "z": jnp.zeros(2, jnp.complex64)}
+    settings = {"steps": 2, "rendezvous": str(tmp_path), "name": "a"}
     with pytest.raises(ConfigError, match="has complex64 arrays"):
-        islands.join(params, steps=2, exchange="streaming")
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("first", ["streaming", "rounds"])
-def test_mixed_group_is_rejected_with_the_remedy(tmp_path, first):
-    def join(name, exchange):
-        settings = {"name": name, "rendezvous": str(tmp_path), "exchange": exchange}
-        return islands.join(jnp.zeros(2), steps=9, **settings)
-
-    island = join("a", first)
-    try:
-        with pytest.raises(UserError, match=f"island a .* --island.exchange {first}"):
-            join("b", "rounds" if first == "streaming" else "streaming")
-    finally:
-        island.close()
+        islands.join(params, **settings)
+    island = islands.join(params, mask={"w": True, "z": False}, **settings)
+    for _ in island:
+        params = island.sync(params | {"z": params["z"] + 1j})
+    assert params["z"].tolist() == [2j, 2j]
 
 
 def test_island_without_a_peer_says_so_once(tmp_path, monkeypatch):
@@ -467,7 +402,7 @@ def test_status_has_the_columns_of_streaming_before_the_first_step(tmp_path):
         lease = leases.ObservedLease(island._peers._lease, 0.0)
     finally:
         island.close()
-    assert "overhead" in format_status({"a": lease})
+    assert "overhead" in format_status({"a": lease}, {})
     (tmp_path / "final-0.snapshot").touch()
     with pytest.raises(UserError, match="a group has finished there"):
         command.main(["status", folder])

@@ -10,7 +10,6 @@ import pytest
 
 from jaxlab import optim
 from jaxlab.islands import join
-from jaxlab.optim import islands
 
 pytestmark = pytest.mark.slow
 
@@ -59,25 +58,12 @@ def test_replica_beyond_the_range_still_converges_and_the_mean_is_exact():
     np.testing.assert_allclose(quantized.mean(0), exact.mean(0), atol=1e-6)
 
 
-def test_int8_brings_islands_closer():
-    state = islands.island_optimizer(optax.identity(), **INT8).init(WEIGHTS)
-
-    @jax.jit
-    def exchange(own, other):
-        ours, theirs = (islands.start_exchange(x, state, **INT8) for x in (own, other))
-        received = jax.tree.leaves(theirs.message)
-        return islands.finish_exchange(own, state, ours, received, **INT8)[0]
-
-    a, b = WEIGHTS + UPDATES[:50, :2].sum(0)
-    assert spread([exchange(a, b), exchange(b, a)]) < 0.5 * spread([a, b])
-
-
 def test_weights_loaded_after_init_survive():
     np.testing.assert_array_equal(train(at_init=WEIGHTS[::-1]), train_in_float32())
 
 
 def test_weights_loaded_after_join_survive(tmp_path):
-    settings = dict(name="a", rendezvous=str(tmp_path), inner_steps=2, delay=0)
+    settings = dict(name="a", rendezvous=str(tmp_path))
     island, params = join(jnp.zeros(3), steps=6, **settings), jnp.ones(3)
     for _ in island:
         params = island.sync(params)

@@ -1,22 +1,17 @@
 """Programs of earlier releases keep working where a later one changed a default."""
 
-import dataclasses
 import json
 from pathlib import Path
 
-import jax.numpy as jnp
 import pytest
 
-from jaxlab import config, islands
+from jaxlab import config
 from jaxlab.commands import train
-from jaxlab.config_json import to_json
-from jaxlab.errors import UserError
 from jaxlab.research import verbs
 from jaxlab.rl.config import Envs
 from jaxlab.rl.env_cluster.factory import prepare_env
 from jaxlab.rl.envs import WebAppEnv, WebProblem
 from jaxlab.rl.evaluation.evaluate import run_episode
-from jaxlab.training import resume
 from tests.research.support.projects import describe_program, score_by_hand
 from tests.research.support.projects import make_project as make_project
 from tests.rl.support.requirements import TIMEOUT_S, needs_browser
@@ -48,40 +43,6 @@ def test_flag_that_repeats_an_earlier_default_does_not_outlast_its_command(tmp_p
     flagged = config.parse([*arguments, "--batch-size", "16", "--optimizer.b1", "0.9"])
     config.save(flagged, tmp_path / "config.json")
     assert train._parse(arguments, dry=False) == config.parse(arguments)
-
-
-@pytest.fixture
-def group_in_rounds(tmp_path):
-    """Yields the rendezvous store of a live island with the defaults of 0.4."""
-    rendezvous = str(tmp_path / "group")
-    settings = {"name": "a", "rendezvous": rendezvous, "exchange": "rounds"}
-    island = islands.join(jnp.zeros(2), steps=9, **settings)
-    yield rendezvous
-    island.close()
-
-
-@pytest.mark.slow
-def test_loop_without_a_method_joins_a_group_in_rounds(group_in_rounds):
-    settings = {"steps": 9, "name": "b", "rendezvous": group_in_rounds}
-    islands.join(jnp.zeros(2), **settings).close()
-    with pytest.raises(UserError, match="island a exchanges in rounds"):
-        islands.join(jnp.zeros(2), max_mbit=5.0, **settings)
-
-
-@pytest.mark.slow
-def test_new_run_without_a_method_joins_a_group_in_rounds(group_in_rounds, tmp_path):
-    flags = ["--out", str(tmp_path), "--island.rendezvous", group_in_rounds]
-    joining = train._parse(["gpt_islands", *flags], dry=False)
-    released = config.from_json(RELEASED["gpt_islands 0.4"])
-    assert joining.optimizer == released.optimizer
-    assert joining.island == dataclasses.replace(
-        released.island, rendezvous=group_in_rounds
-    )
-
-    run = config.Run(str(tmp_path), island=config.Island(rendezvous=group_in_rounds))
-    assert resume.pin_exchange(run).island.exchange == "rounds"
-    (tmp_path / "config.json").write_text(json.dumps(to_json(run)))
-    assert resume.pin_exchange(run).island.exchange == "streaming"
 
 
 @pytest.mark.slow

@@ -10,7 +10,7 @@ import numpy as np
 import optax
 import pytest
 
-from jaxlab import checkpoint, config
+from jaxlab import checkpoint, config, optim
 from jaxlab.errors import UserError
 from jaxlab.train import train
 from jaxlab.training import restore, resume, trained
@@ -19,13 +19,22 @@ from tests.core.support.pair import Pair
 from tests.support import runs
 from tests.training.support.programs import MODEL, TOKENIZER, make_program
 
+
+@dataclasses.dataclass(frozen=True)
+class StoredRounds(config.AdamW):
+    """Has the state of an island in rounds: an outer one, without a replica axis."""
+
+    def build(self, *arguments):
+        return optim.noloco(super().build(*arguments), axis_size=2, inner_steps=None)
+
+
 STEP = 7
 FEEDBACK = config.NoLoCo(comm_dtype="int8", error_feedback=True)
 STRATEGIES = {
     "dp": {},
     "noloco": {"optimizer": config.NoLoCo(), "mesh": config.MeshShape(replica=4)},
     "int8": {"optimizer": FEEDBACK, "mesh": config.MeshShape(replica=2)},
-    "island": {"island": config.Island(exchange="rounds")},
+    "rounds": {"optimizer": StoredRounds()},
 }
 
 
@@ -106,7 +115,7 @@ def test_diloco_resumes_noloco_with_its_replicas_and_momentum(tmp_path):
 @pytest.mark.slow
 def test_sharded_adapters_warm_start_and_share_their_frozen_weights(tmp_path):
     fields = {"model": MODEL, "lora": config.LoRA(2)}
-    stored = store(build(tmp_path, "island", **fields))
+    stored = store(build(tmp_path, "rounds", **fields))
     mesh = config.MeshShape(replica=2, fsdp=2, tensor=2)
     state, *_ = load(build(tmp_path, "noloco", mesh=mesh, **fields))
     chex.assert_trees_all_equal(one_model(state), one_model(stored))
@@ -125,7 +134,7 @@ def test_fewer_replicas_keep_their_adapters_and_all_frozen_weights(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("before", "after"), [("dp", "noloco"), ("noloco", "island")])
+@pytest.mark.parametrize(("before", "after"), [("dp", "noloco"), ("noloco", "dp")])
 def test_checkpoint_loads_after_the_config_has_changed(before, after, tmp_path):
     """A warm start writes its config.json before its first checkpoint."""
     stored = store(build(tmp_path, before, model=MODEL))
@@ -184,16 +193,12 @@ def test_run_trains_on_through_every_strategy(tmp_path):
     """With SGD and an outer step that only averages, each equals data parallelism."""
     sgd = config.Optax("sgd", lr=0.5, warmup=0, clip=None, schedule="constant")
     outer = {"inner_steps": 1, "outer_lr": 1.0, "momentum": 0.0}
-    island = config.Island(
-        rendezvous=str(tmp_path), delay=0, comm_dtype="float32", **outer
-    )
     run = runs.tiny(tmp_path, model=Pair(), optimizer=sgd, steps=8)
     phases = [
         {"steps": 2},
         STRATEGIES["noloco"]
         | {"steps": 4, "optimizer": config.NoLoCo(sgd, pairing="all", **outer)},
-        {"steps": 6, "island": island},
-        {"steps": 7, "island": config.Island("a", str(tmp_path), exchange="streaming")},
+        {"steps": 7, "island": config.Island("a", str(tmp_path))},
         {},
     ]
     for fields in phases:

@@ -5,7 +5,7 @@ import importlib
 PUBLIC_MODULES = [
     f"jaxlab.{name}"
     for name in """config errors train data checkpoint core parallel training inference
-    models models.hf models.vlm optim optim.islands islands overlap health rl rl.config
+    models models.hf models.vlm optim islands overlap health rl rl.config
     rl.envs rl.policies research research.verbs""".split()
 ]
 

@@ -39,7 +39,7 @@ FLAGS = {
     "NoLoCo": "--optimizer noloco --mesh.replica 2",
     # With fewer bits, a rounding error that flips one would exceed the tolerance.
     "gossip": "--optimizer gossip --optimizer.bits 8 --mesh.replica 2",
-    "islands": "--island.rendezvous meet --island.delay 0 --island.comm-dtype float32",
+    "islands": "--island.rendezvous meet",
     "overlap": "--mesh.tensor 2 --parallel.overlap ring",
     "FSDP": "--mesh.fsdp 2",
     "pipeline": "--mesh.stage 2",
@@ -123,12 +123,10 @@ def write_command(features, name="gpt_tiny"):
         flags["Muon"] = "--optimizer.inner muon"
     if "gossip" in features and "LoRA" in features:
         flags["LoRA"] += " --lora.alpha 2"  # more would amplify the state's rounding
-    if "islands" in features:
-        flags["islands"] += f" --island.inner-steps {cells.INNER_STEPS}"
     if "pipeline" in features and not custom and "RL" not in features:
         flags["scan"] = FLAGS["scan"]
     if "supervisor" in features and "RL" not in features:
-        flags["supervisor"] = f"--mesh.data {1 if 'islands' in features else 2}"
+        flags["supervisor"] = "--mesh.data 2"
     return ["cell.py", *" ".join(flags.values()).split()]
 
 
@@ -229,9 +227,7 @@ def test_pair_is_rejected_in_one_line_before_compilation(pair, caplog):
 
 
 def check_features(features, capsys):
-    processes = 0
-    if "supervisor" in features:
-        processes = 1 if "islands" in features else 2
+    processes = 2 if "supervisor" in features else 0
     command = write_command(features)
     if {"gossip", "Muon"} <= {*features}:
         command += ["--optimizer.direct", "2.5"]  # the reference measures no momentum

@@ -2,12 +2,11 @@
 
 import jax
 import numpy as np
-import optax
 import pytest
 
 from jaxlab import config
 from jaxlab.health import fingerprint
-from jaxlab.optim import islands
+from jaxlab.islands.streaming.arrays import Programs
 from jaxlab.training import run_info
 from jaxlab.training.fit.footprint import abstract_batch
 from jaxlab.training.program import build_program
@@ -56,10 +55,18 @@ def test_step_and_its_metrics(optimizer, billions):
 
 @pytest.mark.parametrize("billions", campaign_except(SIZES, 70))
 def test_island_exchange_and_corruption_check(billions):
-    def exchange(params):
-        state = islands.island_optimizer(optax.sgd(0.1)).init(params)
-        pending = islands.start_exchange(params, state)
-        received = jax.tree.leaves(pending.message)
-        return fingerprint(islands.finish_exchange(params, state, pending, received))
+    shapes = build(billions).weight_shapes
+    params = jax.tree.leaves(shapes)
+    programs = Programs(params, donate=True)
+    index = np.int32(0)
 
-    assert jax.eval_shape(exchange, build(billions).weight_shapes).shape == ()
+    def exchange(params):
+        theta = programs.take(params, index)
+        sent = programs.encode(params, index, theta, np.float32(1), theta)
+        rates = np.ones(4, np.float32)
+        arguments = rates, theta, (sent, sent), np.float32(0.5)
+        theta, *_ = programs.exchange(params, index, theta, *arguments)
+        return fingerprint(programs.put(params, index, theta))
+
+    with jax.set_mesh(programs.mesh):
+        assert jax.eval_shape(exchange, params).shape == ()

@@ -12,13 +12,9 @@ from typing import Any, NamedTuple
 
 from jaxlab.islands.membership.rendezvous import RendezvousStore
 
-PROTOCOL_VERSION = 2
+PROTOCOL_VERSION = 3
 """Version of the network protocol; peers with another version are rejected."""
-STREAMING = "by streaming gossip"
-"""Part of the fingerprint of every island that uses it."""
 RENEWALS_PER_TERM = 5
-PINGS_MARK = "p"
-"""Ends the `life` of an island that answers pings; programs unpack a lease's fields."""
 RETENTION_TERMS = 100
 """Terms after which a dead island's lease is deleted."""
 
@@ -34,43 +30,21 @@ class Lease(NamedTuple):
     host: str
     version: int
     fingerprint: str
-    """Identifies the model and exchange settings; only equal ones can average."""
+    """Identifies the model; only islands with equal ones can average."""
     key: str
     """The group's public key."""
     term: float
     """Duration of the lease in seconds."""
     beat: int = 0
     """Heartbeat counter, incremented at each renewal."""
-    round: int = -1
-    """Outer round of the last message offered; -1 before the first."""
-    pace: float = 0.0
-    """Seconds between the last two offers."""
-    shares: bool = False
-    """Whether the island serves its state to joining islands."""
-    partner: str = ""
-    """Partner of the last exchange."""
-    swaps: int = 0
-    """Number of committed exchanges."""
     sent: int = 0
     """Total bytes sent."""
     received: int = 0
     """Total bytes received."""
-    rate: float = 0.0
-    """Download rate of the last exchange, in bytes per second."""
     tickets: int = 0
     """Lower bound on the tickets issued, in case the store loses its counter."""
     relayed: bool = False
     """Whether `address` is a relay's."""
-
-    @property
-    def answers_pings(self) -> bool:
-        """False up to version 0.5, whose silence therefore shows no outage."""
-        return self.life.endswith(PINGS_MARK)
-
-    @property
-    def is_streaming(self) -> bool:
-        """Whether the island uses streaming gossip."""
-        return STREAMING in self.fingerprint
 
     @property
     def id(self) -> str:

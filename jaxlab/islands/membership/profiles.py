@@ -1,6 +1,6 @@
 """Profiles: the hyperparameters and the data offset that islands compare.
 
-A profile is stored in its island's lease, under a key that version 0.2 ignores.
+A profile is stored in its island's lease, under the key `profile`.
 """
 
 import json

@@ -7,35 +7,20 @@ from jaxlab.islands.membership.leases import Lease, ObservedLease
 Reports = Mapping[str, Mapping[str, object]]
 """By island, the results of `streaming.report.build_report`."""
 
-PROGRESS_COLUMNS = ("island", "state", "round", "lag", "period", "exchanges", "partner")
-TRAFFIC_COLUMNS = ("sent", "received", "link", "address")
 ISLAND_COLUMNS = ("island", "state", "step", "interval", "overhead")
+TRAFFIC_COLUMNS = ("sent", "received", "address")
 LINK_COLUMNS = ("link", "sending", "receiving", "interval", "distance")
 
 
-def format_status(
-    observed: Mapping[str, ObservedLease], reports: Reports | None = None
-) -> str:
-    """Formats one row per island with its liveness, progress and network traffic.
-
-    With streaming gossip, a table of the links in the `reports` follows.
-    """
-    if any(entry.lease.is_streaming for entry in observed.values()):
-        reports = reports or {}
-        tables = _format_islands(observed, reports), _format_links(observed, reports)
-        return "\n\n".join(filter(None, tables))
-    live_rounds = [entry.lease.round for entry in observed.values() if entry.is_alive]
-    latest_round = max(live_rounds, default=-1)
-    rows: list[tuple[str, ...]] = [PROGRESS_COLUMNS + TRAFFIC_COLUMNS]
-    for name, entry in sorted(observed.items()):
-        progress = _format_progress(name, entry, latest_round)
-        rows.append(progress + _format_traffic(entry.lease))
-    return _align_columns(rows)
+def format_status(observed: Mapping[str, ObservedLease], reports: Reports) -> str:
+    """Formats a table of the islands' liveness and progress, and one of their links."""
+    tables = _format_islands(observed, reports), _format_links(observed, reports)
+    return "\n\n".join(filter(None, tables))
 
 
 def _format_islands(observed: Mapping[str, ObservedLease], reports: Reports) -> str:
-    """Formats one row per island of streaming gossip."""
-    rows: list[tuple[str, ...]] = [(*ISLAND_COLUMNS, "sent", "received", "address")]
+    """Formats one row per island."""
+    rows: list[tuple[str, ...]] = [ISLAND_COLUMNS + TRAFFIC_COLUMNS]
     for name, entry in sorted(observed.items()):
         report = reports.get(name, {})
         state = _format_state(entry)
@@ -43,7 +28,6 @@ def _format_islands(observed: Mapping[str, ObservedLease], reports: Reports) -> 
             state = "joining"
         elif entry.is_alive and report.get("is_slow"):
             state = "slow"
-        sent, received, _, location = _format_traffic(entry.lease)
         row = (
             name,
             state,
@@ -51,7 +35,7 @@ def _format_islands(observed: Mapping[str, ObservedLease], reports: Reports) -> 
             _format_number(report.get("interval"), "{:.1f} steps"),
             _format_number(report.get("overhead"), "{:.1%}"),
         )
-        rows.append((*row, sent, received, location))
+        rows.append(row + _format_traffic(entry.lease))
     return _align_columns(rows)
 
 
@@ -83,31 +67,14 @@ def _format_state(entry: ObservedLease) -> str:
     return "alive" if entry.is_alive else f"silent for {entry.age:.0f} s or more"
 
 
-def _format_progress(
-    name: str, entry: ObservedLease, latest_round: int
-) -> tuple[str, ...]:
-    """Returns an island's cells in `PROGRESS_COLUMNS`."""
-    lease = entry.lease
-    state = _format_state(entry)
-    if lease.round >= 0:
-        current_round = str(lease.round)
-        lag = str(max(latest_round - lease.round, 0))
-    else:  # it has not started
-        current_round = lag = "-"
-    period = f"{lease.pace:.3g} s" if lease.pace else "-"
-    partner = lease.partner or "-"
-    return name, state, current_round, lag, period, str(lease.swaps), partner
-
-
 def _format_traffic(lease: Lease) -> tuple[str, ...]:
     """Returns an island's cells in `TRAFFIC_COLUMNS`."""
-    link = f"{lease.rate * 8 / 1e6:.3g} Mbit/s" if lease.rate else "-"
     address = lease.address.removeprefix("tcp://")
     if lease.relayed:
         location = f"{lease.host} via {address}"
     else:
         location = f"{address} on {lease.host}"
-    return _format_bytes(lease.sent), _format_bytes(lease.received), link, location
+    return _format_bytes(lease.sent), _format_bytes(lease.received), location
 
 
 def _align_columns(rows: list[tuple[str, ...]]) -> str:

@@ -42,9 +42,7 @@ class Edge:
     """The steps by which the neighbor was ahead when its latest message arrived."""
     is_joining: bool = False
     supports_exact: bool = False
-    """Whether the neighbor sends and takes exact estimates, unlike jaxlab 0.6."""
-    offers_shared: bool = False
-    """Whether the neighbor has shared arrays and sends them, unlike jaxlab 0.7."""
+    """Whether the neighbor sends and takes exact estimates: a huge model cannot."""
     pending: dict[int, Pending] = field(default_factory=dict)
     """This island's requests, by fragment or `SHARED`."""
     requests: collections.deque[Request] = field(default_factory=collections.deque)

@@ -8,7 +8,7 @@ All processes call these functions together.
 import itertools
 import tempfile
 import zipfile
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -20,6 +20,7 @@ import numpy as np
 
 from jaxlab.checkpoint import shards
 from jaxlab.checkpoint.leaves import leaf_types
+from jaxlab.islands import bootstrap
 from jaxlab.parallel.multihost import broadcast_bytes
 
 
@@ -54,6 +55,8 @@ def open_model(path: Path, like: chex.ArrayTree) -> shards.SnapshotIndex:
         ValueError: it is corrupt, or has other arrays than `like`.
     """
     index = shards.read_index([path])
+    if bootstrap.is_state_of_rounds(index.leaves):
+        index = _select_leaves(index, leaf_types(like))
     if index.leaves != leaf_types(like):
         raise ValueError("its arrays are not those of this island")
     for leaf, (name, x) in enumerate(
@@ -83,6 +86,16 @@ def load_model(index: shards.SnapshotIndex | None, like: chex.ArrayTree) -> Any:
                 blocks[bounds] = values.reshape(shards.range_shape(bounds))
         loaded.append(shards.build_array(x, blocks))
     return treedef.unflatten(loaded)
+
+
+def _select_leaves(
+    index: shards.SnapshotIndex, names: Iterable[str]
+) -> shards.SnapshotIndex:
+    """Returns the index of those of the named leaves that a file has, in that order."""
+    position = {name: leaf for leaf, name in enumerate(index.leaves)}
+    leaves = {name: index.leaves[name] for name in names if name in position}
+    pieces = [index.pieces.get(position[name], []) for name in leaves]
+    return index._replace(leaves=leaves, pieces=dict(enumerate(pieces)))
 
 
 def _find_owners(x: jax.Array) -> dict[shards.Range, int]:
@@ -145,5 +158,6 @@ def _write_through_disk(
             start = spill.tell()
             extents.append((leaf, bounds, slice(start, start + spill.write(data))))
         spill.flush()
-        values = np.memmap(spill, np.uint8, "r")
+        # An empty file cannot be mapped.
+        values = np.memmap(spill, np.uint8, "r") if spill.tell() else np.empty(0)
         shards.write_file(path, header, [(i, r, values[at]) for i, r, at in extents])

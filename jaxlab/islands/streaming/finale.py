@@ -9,10 +9,9 @@ from typing import Any, BinaryIO, NamedTuple
 
 from jaxlab.checkpoint import shards
 from jaxlab.errors import UserError
-from jaxlab.islands import bootstrap, clock
+from jaxlab.islands import clock
 from jaxlab.islands.clock import Progress
 from jaxlab.islands.finale import POLL_S, Finale
-from jaxlab.islands.peers import SERVING
 from jaxlab.islands.streaming import (
     actions,
     final_model,
@@ -35,6 +34,7 @@ from jaxlab.islands.streaming.processes import Processes
 from jaxlab.islands.streaming.replacement import Candidate
 from jaxlab.islands.streaming.standing import Standing
 from jaxlab.islands.transport.connect import NetworkPeers
+from jaxlab.islands.transport.ending import SERVING
 from jaxlab.system import logs
 from jaxlab.system.files import write_chunks
 
@@ -69,7 +69,6 @@ class StreamingFinale(Finale):
     ) -> None:
         name = clock.island_name(planner.progress.island)
         super().__init__(peers, name, options.final_path, FINAL_CHECK_STEPS, log)
-        self._peers = peers
         self._processes = processes
         self._planner = planner
         self._options = options
@@ -149,7 +148,7 @@ class StreamingFinale(Finale):
                 write_chunks(path, iter(self._read_block, b""))
         except OSError as error:
             self._warn(f"cannot write {path}: {error.strerror}")
-        self._poll_stages(SERVING)
+        self._peers.poll_stages(SERVING)
 
     def _read_block(self) -> bytes:
         assert self._final_file is not None
@@ -231,14 +230,15 @@ class StreamingFinale(Finale):
         return state
 
     def _read_candidate(self, description: dict[str, Any]) -> Candidate:
-        progress = bootstrap.read_progress(description, self.progress.steps)
-        work = standing.decode_standing(description.get("progress", {}), progress)
+        progress = clock.decode_progress(description.get("progress"))
+        if progress is None:
+            raise ValueError("it has no valid lineage")
+        work = standing.decode_standing(description["progress"], progress)
+        # A model that 0.5 or an island in rounds has stored lacks these two.
         late = description.get("late", 0.0)
         return Candidate(History(progress, work), late, description.get("debt", 0.0))
 
     def _is_own_better(self, description: dict[str, Any]) -> bool:
-        if "late" not in description:  # an earlier release does not count work
-            return False
         final = self._read_candidate(description)
         own = self._planner.candidate
         # An island that declines a model then skips to the end. The debt of that skip

@@ -200,7 +200,7 @@ class StreamingGroup(StreamingFinale):
         except (OSError, ValueError) as error:
             self._warn(
                 "adopts only the weights, and not the rest of the state, such as a "
-                f"moving average: {error}"
+                f"moving average ({error}): give all islands the same state"
             )
             return state
         age = self.step - index.description["step"]

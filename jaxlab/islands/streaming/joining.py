@@ -132,7 +132,7 @@ class Joiner:
         )
         if self.source is not None:
             self._transfer = Transfer(own.history, self.source.history)
-            if self._has_shared and self.source.offers_shared:
+            if self._has_shared:
                 self.shared_offset = 0
 
     def record_shared_request(self, number: int) -> None:

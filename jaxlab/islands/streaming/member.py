@@ -1,8 +1,8 @@
 """Connects a training run to a group of islands that use streaming gossip."""
 
 import contextlib
+import dataclasses
 import time
-from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -10,12 +10,11 @@ from typing import Any
 import chex
 import jax
 import jax.numpy as jnp
-import optax
 
 from jaxlab.core.state import State, bypass_frozen, with_frozen
-from jaxlab.islands import clock, data_offset, lineage
+from jaxlab.islands import bootstrap, clock, data_offset, lineage
 from jaxlab.islands.run_connection import connect_run, locate_final
-from jaxlab.islands.skipped_steps import SkippedSteps
+from jaxlab.islands.skipped_steps import SkippedSteps, advance_schedules
 from jaxlab.islands.streaming import identity
 from jaxlab.islands.streaming.arrays import Arrays, GossipArrays, Programs
 from jaxlab.islands.streaming.finale import GroupOptions
@@ -26,38 +25,37 @@ from jaxlab.islands.streaming.recovery import reset_moments
 from jaxlab.islands.streaming.report import report_to_metrics
 from jaxlab.islands.transport.connect import NetworkPeers
 from jaxlab.optim import weight_copies
-from jaxlab.optim.islands import advance_schedules
 from jaxlab.optimizers import find_momentum
 from jaxlab.parallel.multihost import broadcast_from_process_0, create_on_process_0
 from jaxlab.storage import AnyPath, require_local
-from jaxlab.strategies.base import NoPeers, ProgramSpec, Restore, WriteScalars
+from jaxlab.strategies.base import (
+    DataParallel,
+    NoPeers,
+    ProgramSpec,
+    Restore,
+    WriteScalars,
+)
 from jaxlab.system.logs import Sink
 
 LINEAGE_S = 2.0
 """The least time between two writes of the lineage."""
 
 
-def wrap_optimizer(
-    settings: Any, tx: optax.GradientTransformation
-) -> optax.GradientTransformation:
-    """Returns `tx`, since gossip's state is no part of the optimizer's."""
-    return tx
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class IslandStrategy(DataParallel):
+    """Data parallelism within the job, and gossip with other jobs between steps."""
 
+    settings: Any
 
-@contextlib.contextmanager
-def open_member(
-    settings: Any,
-    program: ProgramSpec,
-    to_saved: Callable[[State], State],
-    description: dict[str, Any],
-    log: Sink,
-) -> Iterator["StreamingMember"]:
-    """Joins the group on every process, and leaves it on exit."""
-    final_path = locate_final(settings, program, description)
-    peers = create_on_process_0(partial(connect_run, settings, program, description))
-    member = StreamingMember(settings.resolved_name(), program, peers, final_path, log)
-    with contextlib.closing(member):
-        yield member
+    def open_peers(self, *arguments: Any) -> contextlib.AbstractContextManager[NoPeers]:
+        """Joins the group on every process; see `Strategy.open_peers`."""
+        program, _, description, log = arguments
+        final_path = locate_final(self.settings, program, description)
+        connect = partial(connect_run, self.settings, program, description)
+        peers = create_on_process_0(connect)
+        name = self.settings.resolved_name()
+        member = StreamingMember(name, program, peers, final_path, log)
+        return contextlib.closing(member)
 
 
 class StreamingMember(NoPeers):
@@ -121,7 +119,7 @@ class StreamingMember(NoPeers):
             progress = clock.Progress(clock.make_id(self._name), start, run.steps, {})
             record = lineage.load_lineage(self._out)
             progress, work = identity.start_history(progress, root, record)
-            options = GroupOptions(self._final_path, self._out, momentum)
+            options = GroupOptions(self._find_final(progress), self._out, momentum)
             self._group = StreamingGroup(
                 self._peers, processes, progress, work, options, self._log
             )
@@ -156,6 +154,13 @@ class StreamingMember(NoPeers):
             self._group.close()
         elif self._peers is not None:
             self._peers.leave()
+
+    def _find_final(self, progress: clock.Progress) -> Path | None:
+        """Returns the file that has the group's final model, or that will get it."""
+        path = self._final_path
+        if path is None or path.exists():
+            return path
+        return bootstrap.find_final_of_rounds(path.parent, progress) or path
 
     def _is_lineage_due(self) -> bool:
         if not isinstance(self._group, StreamingGroup):

@@ -43,7 +43,7 @@ class LinkMeter:
 
 
 def build_report(planner: Planner, meter: LinkMeter, overhead: float) -> dict[str, Any]:
-    """Returns an island's statistics as JSON. Peers of other versions read its keys."""
+    """Returns an island's statistics as JSON. `jaxlab islands status` reads it."""
     links = {}
     for peer, edge in planner.edges.items():
         sent, received = meter.measure_mbit(peer)
@@ -75,7 +75,6 @@ def report_to_metrics(report: Mapping[str, Any]) -> dict[str, float]:
         "rounds": counts.get("exchanges", 0) + counts.get("alone", 0),
         "alone": counts.get("alone", 0),
         "bytes": report["bytes"],
-        "seconds_waited": 0,
         "steps_skipped": counts.get("skipped", 0),
         "adoptions": counts.get("adoptions", 0),
         "restarts": counts.get("restarts", 0),

@@ -116,14 +116,14 @@ def check_norm(standing: Standing, norm: float, progress: Progress) -> Standing:
 
 
 def encode_record(progress: Progress, standing: Standing) -> dict[str, Any]:
-    """Returns both as JSON. Earlier releases read the progress, and ignore the rest."""
-    *released, is_resumed, valid_from = standing
-    added = {"is_resumed": is_resumed, "valid_from": valid_from}
-    return progress._asdict() | {"standing": released} | added
+    """Returns both as JSON, in the form that stored lineages have."""
+    *listed, is_resumed, valid_from = standing
+    named = {"is_resumed": is_resumed, "valid_from": valid_from}
+    return progress._asdict() | {"standing": listed} | named
 
 
 def decode_standing(record: Mapping[str, Any], progress: Progress) -> Standing:
-    """Parses `encode_record`; a record of an earlier release has only its step."""
+    """Parses `encode_record`; a lineage of 0.5 or of rounds has only its step."""
     try:
         work, is_healthy, norm, norm_at = record["standing"]
         numbers = norm, norm_at, *work.values()

@@ -20,11 +20,9 @@ MAX_PAYLOAD_BYTES = 2**32 - 1
 
 
 def build_record(own: Position, sizes: Sizes) -> dict[str, Any]:
-    """Returns the `progress` of a status. Earlier releases ignore its newer keys."""
+    """Returns the `progress` of a status."""
     record = standing.encode_record(own.progress, own.standing)
-    record |= {"exact": sizes.exact_bytes <= MAX_PAYLOAD_BYTES}
-    # Statuses share a slow link with the exchanges, so they omit what is false.
-    return record | {"shared": True} if sizes.has_shared else record
+    return record | {"exact": sizes.exact_bytes <= MAX_PAYLOAD_BYTES}
 
 
 def is_due(own: Position, edge: Edge, is_idle: bool, fragments: int) -> bool:
@@ -52,7 +50,6 @@ def record_status(
     edge.partner = clock.decode_progress(status.progress)
     edge.is_joining = status.is_joining
     edge.supports_exact = bool(status.progress.get("exact"))
-    edge.offers_shared = bool(status.progress.get("shared"))
     if edge.partner is None:
         return []
     was_healthy = edge.standing.is_healthy

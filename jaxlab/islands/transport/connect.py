@@ -9,7 +9,7 @@ import secrets
 import socket
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 from jaxlab.errors import ConfigError, UserError
@@ -24,7 +24,6 @@ from jaxlab.islands.membership.rendezvous import (
     is_redis,
     open_store,
 )
-from jaxlab.islands.peers import Message
 from jaxlab.islands.transport import addresses
 from jaxlab.islands.transport.io_thread import IOThread
 from jaxlab.islands.transport.shared_streams import SharedStreams
@@ -49,14 +48,14 @@ def connect_peers(
     profile: Profile | None = None,
     max_mbit: float = 0.0,
 ) -> "NetworkPeers":
-    """Joins a group of islands and returns its `Peers`; call `leave` when done.
+    """Joins a group of islands and returns its peers; call `leave` when done.
 
     Args:
         where: the rendezvous store: a shared directory, or `redis://HOST:PORT` with an
             optional `#GROUP` to separate groups on one server.
         name: this island's name, which may be reused after it has left.
         fingerprint: identifies everything that must be equal for two islands to
-            average, such as a hash of the model and exchange settings.
+            average, such as a hash of the model.
         address: HOST or HOST:PORT at which peers reach this host; only this address is
             bound. With HOST:PORT:LOCAL_PORT, for a forwarded port, LOCAL_PORT is bound
             on all interfaces instead.
@@ -65,7 +64,7 @@ def connect_peers(
             rendezvous directory.
         term: seconds without a heartbeat after which an island counts as dead.
         profile: hyperparameters to compare with those of the other islands.
-        max_mbit: limits the upload of streaming gossip, in Mbit/s; 0: no limit.
+        max_mbit: limits the upload, in Mbit/s; 0: no limit.
 
     Raises:
         UserError: the store is unusable, a live island has the same name, or a live
@@ -74,15 +73,15 @@ def connect_peers(
     Examples:
         >>> from jaxlab.islands import connect_peers
         >>> peers = connect_peers("my-group", "a", fingerprint="gpt-tiny")
-        >>> peers.ticket(), peers.place()  # the first island, without peers
-        (0, None)
+        >>> peers.ticket(), peers.list_live()  # the first island, without peers
+        (0, {})
         >>> peers.leave()
     """
     check_name(name)
     keys = load_group_keys(where, key)
     store = open_store(where)
     observed = leases.discover_members(store)
-    incarnation = secrets.token_hex(8) + leases.PINGS_MARK
+    incarnation = secrets.token_hex(8)
     host = socket.gethostname()
     version = leases.PROTOCOL_VERSION
     public_key = keys.master_public
@@ -116,27 +115,6 @@ def connect_peers(
     return NetworkPeers(io_thread, store, lease, observed, profile, entries)
 
 
-def has_peers_in_rounds(where: str) -> bool:
-    """Returns whether a live island in a rendezvous store exchanges in rounds."""
-    try:
-        store = open_store(where, create=False)
-        stored = map(leases.decode_lease, store.read().values())
-        if all(lease is None or lease.is_streaming for lease in stored):
-            return False  # without the wait for a heartbeat
-        observed = leases.discover_members(store).values()
-    except StoreUnavailableError:  # a new group; `connect_peers` reports an outage
-        return False
-    return any(x.is_alive and not x.lease.is_streaming for x in observed)
-
-
-def describe_exchange(island: Any) -> str:
-    """Returns the part of a fingerprint that names an `Island` config's method."""
-    if island.is_streaming:
-        return leases.STREAMING
-    rounds = f"{island.fragments} x {island.comm_dtype}"
-    return f"in {rounds} every {island.inner_steps} steps"
-
-
 def load_group_keys(where: str, key: str = "") -> channel.Keys:
     """Reads or creates the group's key file, which Redis groups must name."""
     if not key and is_redis(where):
@@ -164,16 +142,11 @@ def _check_compatible(own: Lease, other: Lease) -> None:
             f"island {own.name} is already running on {other.host}: use another name"
         )
     if other.version != own.version:
-        raise UserError(
-            f"island {other.name} uses protocol version {other.version}, but this one "
-            f"uses {own.version}: install the same jaxlab version on both"
-        )
+        raise UserError(_describe_other_version(own, other))
     if other.key != own.key:
         raise UserError(
             f"island {other.name} on {other.host} has another key: copy its key file"
         )
-    if mismatch := _describe_mixed_methods(own, other):
-        raise UserError(mismatch)
     if other.fingerprint != own.fingerprint:
         raise UserError(
             f"island {other.name} has a different configuration ({other.fingerprint}; "
@@ -190,20 +163,10 @@ def _check_compatible(own: Lease, other: Lease) -> None:
             )
 
 
-def _describe_mixed_methods(own: Lease, other: Lease) -> str:
-    """Returns an error if only one of two islands uses streaming gossip, or else ""."""
-    if own.is_streaming == other.is_streaming:
-        return ""
-    if other.is_streaming:
-        return (
-            f"island {other.name} uses streaming gossip, but this one exchanges in "
-            "rounds: remove its settings for rounds, such as --island.inner-steps, and "
-            "pass --island.exchange streaming"
-        )
+def _describe_other_version(own: Lease, other: Lease) -> str:
     return (
-        f"island {other.name} exchanges in rounds ({other.fingerprint}), but this one "
-        "uses streaming gossip: pass --island.exchange rounds with that island's "
-        "settings, or restart the whole group with --island.exchange streaming"
+        f"island {other.name} uses protocol version {other.version}, but this one "
+        f"uses {own.version}: install the same jaxlab version on both"
     )
 
 
@@ -222,7 +185,7 @@ def compatible_peers(
 
 
 class NetworkPeers:
-    """The implementation of `Peers` over ZeroMQ that `connect_peers` returns."""
+    """The other islands of a group, as `connect_peers` returns them; thread-safe."""
 
     def __init__(
         self,
@@ -230,8 +193,8 @@ class NetworkPeers:
         store: RendezvousStore,
         lease: Lease,
         observed: dict[str, ObservedLease],
-        profile: Profile | None = None,
-        entries: Mapping[str, bytes] | None = None,
+        profile: Profile | None,
+        entries: Mapping[str, bytes],
     ) -> None:
         self._io_thread = io_thread
         self._store = store
@@ -247,7 +210,7 @@ class NetworkPeers:
         self._profiles: dict[str, Profile] = {}
         self._warnings: set[str] = set()
         io_thread.watch_links(lease)
-        self._update_peers(observed, entries or {})
+        self._update_peers(observed, entries)
         self._thread = threading.Thread(
             target=self._renew_lease, args=(observed,), name="lease", daemon=True
         )
@@ -279,39 +242,18 @@ class NetworkPeers:
         """Publishes the statistics of streaming gossip with the next heartbeat."""
         self._report = report
 
-    def swap(
-        self,
-        message: Message,
-        seconds: float,
-        fresh: Callable[[], Message] | None = None,
-    ) -> Message | None:
-        """See `Peers`."""
-        return self._io_thread.swap(message, seconds, fresh)
-
-    def place(self) -> int | None:
-        """See `Peers`."""
-        return max((max(x.round, 0) for x in self._peers.values()), default=None)
-
     def ticket(self, kept: int | None = None) -> int:
-        """See `Peers`."""
+        """Returns a small integer that no other island of the group has ever had.
+
+        Reuses `kept`, this island's ticket from an earlier start. Raises UserError if
+        the rendezvous store is unavailable.
+        """
         self._ticket = self._store.ticket(self._num_tickets()) if kept is None else kept
         return self._ticket
 
     def _num_tickets(self) -> int:
         known = [lease.tickets for lease in (self._lease, *self._peers.values())]
         return max(self._ticket + 1, *known)
-
-    def share(self, state: Callable[[], bytes]) -> None:
-        """See `Peers`. `state` is called in a separate thread."""
-        self._io_thread.share(state)
-
-    def fetch(self, seconds: float) -> bytes | None:
-        """See `Peers`."""
-        return self._io_thread.fetch(seconds)
-
-    def fetch_from(self, name: str, seconds: float) -> bytes | None:
-        """Like `fetch`, from the peer `name`."""
-        return self._io_thread.fetch(seconds, name)
 
     def is_ending(self) -> bool:
         """Returns whether a live peer has reached the last step."""
@@ -330,7 +272,7 @@ class NetworkPeers:
         self._profile = self._profile and self._profile._replace(offset=offset)
 
     def leave(self) -> None:
-        """See `Peers`."""
+        """Leaves the group, and deletes this island's lease."""
         self._io_thread.leave()
         self._left.set()
         self._thread.join()
@@ -385,8 +327,8 @@ class NetworkPeers:
             if self._accepts(name, profile):
                 peers[name] = lease
         for entry in observed.values():
-            mismatch = _describe_mixed_methods(self._lease, entry.lease)
-            if mismatch and entry.is_alive:
+            if entry.is_alive and entry.lease.version != self._lease.version:
+                mismatch = _describe_other_version(self._lease, entry.lease)
                 self._warn_once(f"{mismatch}; until then they train apart")
         self._peers = peers
         self._profiles = known

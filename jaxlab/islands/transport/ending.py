@@ -8,10 +8,10 @@ the lowest name serves its state until the others have fetched it and left.
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
-from jaxlab.islands.peers import FINISHED, SERVING, TRAINING
-from jaxlab.islands.transport.matchmaking import BROADCAST
-from jaxlab.islands.transport.messages import Packet, Stage
+from jaxlab.islands.transport.messages import BROADCAST, Outbox, Stage
 
+TRAINING, WAITING, FINISHED, SERVING = range(4)
+"""An island's stages at the end of training."""
 BROADCAST_S = 0.5
 SILENCE_S = 10.0
 """Time without an answer after which a peer is not waited for."""
@@ -36,7 +36,7 @@ def set_stage(state: State, stage: int, now: float) -> State:
     return State(stage, since, received=state.received)
 
 
-def tick(state: State, now: float) -> tuple[State, list[tuple[str, Packet]]]:
+def tick(state: State, now: float) -> tuple[State, Outbox]:
     """Repeats the stage of an island that has stopped training."""
     if state.stage == TRAINING or now - state.last_sent < BROADCAST_S:
         return state, []
@@ -45,7 +45,7 @@ def tick(state: State, now: float) -> tuple[State, list[tuple[str, Packet]]]:
 
 def handle_packet(
     state: State, name: str, packet: Stage, now: float
-) -> tuple[State, list[tuple[str, Packet]]]:
+) -> tuple[State, Outbox]:
     """Records a peer's stage. An island that trains answers, so that it is awaited."""
     state = state._replace(received={**state.received, name: (packet.stage, now)})
     answers = state.stage == TRAINING and packet.stage != TRAINING

@@ -7,50 +7,16 @@ from typing import Any, NamedTuple
 
 import msgpack
 
-from jaxlab.islands.transport import matchmaking
-from jaxlab.islands.transport.chunking import CHUNK_BYTES
 from jaxlab.system.channel import Codec
 
-
-class Get(NamedTuple):
-    """Requests chunk `index` of the offer or state with the ID `number`."""
-
-    number: int
-    index: int
-
-
-class Part(NamedTuple):
-    """Carries the chunk that a `Get` requested."""
-
-    number: int
-    index: int
-    data: bytes
-
-
-class Fetch(NamedTuple):
-    """Requests the receiver's train state, for a joining island."""
-
-
-class Soon(NamedTuple):
-    """Reports that the requested payload is still being serialized."""
-
-
-class Here(NamedTuple):
-    """Reports that a state of `size` bytes is ready under the ID `number`."""
-
-    number: int
-    size: int
+CHUNK_BYTES = 2**18
+"""The most data that a `Chunk` carries."""
+BROADCAST = ""
+"""The recipient that stands for all live peers."""
 
 
 class Bye(NamedTuple):
     """Announces that the sender is leaving the group."""
-
-
-class Stamp(NamedTuple):
-    """Precedes the first chunk of the offer `number`, with the sender's `Progress`."""
-
-    number: int
-    progress: dict
 
 
 class Stage(NamedTuple):
@@ -86,10 +52,9 @@ class Pong(NamedTuple):
     """Answers a `Ping`."""
 
 
-# Earlier versions ignore the packets that they do not know.
-TransferPacket = Get | Part | Fetch | Soon | Here | Stamp
-LinkPacket = Bye | Ping | Pong
-Packet = matchmaking.ControlPacket | TransferPacket | LinkPacket | Stage | Chunk | Ack
+Packet = Bye | Ping | Pong | Stage | Chunk | Ack
+Outbox = list[tuple[str, Packet]]
+"""Packets to send, each with the name of its recipient or `BROADCAST`."""
 _PACKET_TYPES = {kind.__name__: kind for kind in Packet.__args__}
 
 

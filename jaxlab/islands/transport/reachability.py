@@ -10,7 +10,7 @@ import math
 from collections.abc import Callable, Collection
 
 from jaxlab.islands.membership.leases import RENEWALS_PER_TERM, Lease
-from jaxlab.islands.transport.messages import Ack, Packet, Part, Ping, Pong
+from jaxlab.islands.transport.messages import Ack, Outbox, Packet, Ping, Pong
 
 FIRST_CONTACT_PINGS = RENEWALS_PER_TERM
 """Unanswered pings after which a new peer is reported: one term of a lease."""
@@ -19,8 +19,6 @@ LOST_CONTACT_PINGS = RENEWALS_PER_TERM + 3
 died, its lease expires before that."""
 STORE_PINGS = RENEWALS_PER_TERM
 """Pings without a read of the store, after which that is reported."""
-
-Outbox = list[tuple[str, Packet]]
 
 
 @dataclasses.dataclass
@@ -95,7 +93,7 @@ class Reachability:
             # A new peer has dropped the pings that came before it read the store.
             answers = [Pong()] if link.is_reached else [Pong(), Ping()]
             return [(name, answer) for answer in answers]
-        if isinstance(packet, Pong | Ack | Part):  # on a full link, a pong may be late
+        if isinstance(packet, Pong | Ack):  # on a full link, a pong may be late
             link.unanswered = 0
             if not link.is_reached:
                 link.is_reached = True
@@ -127,7 +125,7 @@ class Reachability:
 
     def _check_link(self, name: str, link: _Link) -> None:
         limit = LOST_CONTACT_PINGS if link.is_reached else FIRST_CONTACT_PINGS
-        if link.unanswered != limit or not link.lease.answers_pings:
+        if link.unanswered != limit:
             return
         link.is_reached = False
         self._update_reached()

@@ -13,9 +13,10 @@ import collections
 import math
 from typing import NamedTuple
 
-from jaxlab.islands.transport.chunking import CHUNK_BYTES, TARGET_LATENCY_S
-from jaxlab.islands.transport.messages import Ack, Chunk
+from jaxlab.islands.transport.messages import CHUNK_BYTES, Ack, Chunk
 
+TARGET_LATENCY_S = 0.5
+"""The time for which the data of a full window keeps the link busy."""
 MIN_WINDOW = 2**12
 INITIAL_WINDOW = 2**14
 MAX_WINDOW = 64 * CHUNK_BYTES

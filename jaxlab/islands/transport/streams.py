@@ -4,8 +4,7 @@ import collections
 import math
 from collections.abc import Collection
 
-from jaxlab.islands.transport.chunking import CHUNK_BYTES
-from jaxlab.islands.transport.messages import Ack, Chunk
+from jaxlab.islands.transport.messages import CHUNK_BYTES, Ack, Chunk
 from jaxlab.islands.transport.stream import Receiver, Sender
 
 BURST_S = 0.05

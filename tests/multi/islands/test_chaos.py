@@ -1,4 +1,4 @@
-"""Runs the island benchmarks in network namespaces, with faults and stragglers."""
+"""Runs the island benchmarks in network namespaces, with faults and slow links."""
 
 import json
 import os
@@ -19,27 +19,16 @@ def run_benchmark(name, *arguments):
 
 @pytest.mark.campaign
 @pytest.mark.slow
-@pytest.mark.parametrize("method", ["--no-rounds", "--rounds"])
-def test_islands_learn_despite_joins_kills_freezes_and_partitions(links, method):
+def test_islands_learn_despite_joins_kills_freezes_and_partitions(links):
     """CI simulates these faults, in `test_group_is_whole_again_after_random_faults`.
 
     It kills real islands in `test_streaming.py` and `test_islands.py`.
     """
     options = "--islands 2 --steps 100 --faults 4 --every 5 --seeds 0 --no-undisturbed"
-    report = run_benchmark("chaos", *options.split(), method)
+    report = run_benchmark("chaos", *options.split())
     assert report["faults"] == dict(add=1, kill=1, freeze=1, cut=1)
     losses = report["chaos"][0]["loss"]
     assert len(losses) >= 2 and max(losses) < 3.5  # from 5.8
-
-
-@pytest.mark.campaign
-@pytest.mark.slow
-def test_straggler_slows_noloco_replicas_but_not_islands(links):
-    """CI runs `test_every_folder_ends_with_the_same_model`, with a slow island."""
-    options = "--processes 3 --steps 25 --arms islands noloco --cases".split()
-    _, islands, noloco = run_benchmark("links", *options, "slow island")["rows"]
-    assert islands["steps"][2] < 25 < islands["steps"][0] and islands["swaps"][0] > 0
-    assert noloco["steps"] == [25] * 3
 
 
 @pytest.mark.campaign

@@ -6,41 +6,47 @@ import json
 import signal
 import subprocess
 import sys
-import threading
 
-import numpy as np
 import pytest
 
 from benchmarks.common.hosts import HEAD, full_mesh
 from benchmarks.common.namespaces import address
-from jaxlab.islands.peers import Message
 from jaxlab.islands.transport.connect import connect_peers
+from tests.support.waiting import wait_until
 
 PROGRAM = """
-import json, signal, sys
-import numpy as np
-from jaxlab.islands.transport.connect import connect_peers
-from jaxlab.islands.peers import Message
+import json, signal, sys, time
+from jaxlab.islands import connect_peers
 
-where, name, size, address, relay = sys.argv[1:]
-island = connect_peers(where, name, "model", term=2.0, address=address, relay=relay)
-island.share(lambda: name.encode() * 100)
-left = []
-signal.signal(signal.SIGTERM, lambda *_: left.append(island.leave()))
-mine = np.full(int(size), ord(name), np.int32)
-turn = 0
-while not left:
-    got = island.swap(Message(turn, 0, 1.0, (mine,)), 5.0)
-    print(json.dumps(got and sorted({*got.arrays[0].tolist()})), flush=True)
-    turn += 1
+where, name, size, address, relay, mbit = sys.argv[1:]
+options = {"address": address, "relay": relay, "max_mbit": float(mbit)}
+stopped = []
+signal.signal(signal.SIGTERM, lambda *_: stopped.append(True))
+island = connect_peers(where, name, "model", term=2.0, **options)
+mine = name.encode() * int(size)
+greeted = reached = frozenset()
+while not stopped:
+    before, reached = reached, island.list_reached()
+    if before and not reached:
+        print(json.dumps(None), flush=True)
+    for peer in reached - greeted:
+        island.streams.send(peer, mine)
+    greeted |= reached
+    for peer, data in island.streams.take_messages():
+        assert len(data) == len(mine)
+        print(json.dumps(sorted(set(data))), flush=True)
+        island.streams.send(peer, mine)
+    time.sleep(0.1)
+island.leave()
 print(json.dumps("left"), flush=True)
 """
 
 
 @contextlib.contextmanager
-def islands(where, names, size=10, hosts=(), relay=""):
+def islands(where, names, size=10, hosts=(), relay="", mbit=0):
     """Starts islands that exchange until SIGTERM and print the values they receive.
 
+    An island prints `null` when it has lost contact with its last peer.
     `hosts` gives each island's network namespace and address; by default, loopback.
     """
     processes = {}
@@ -49,7 +55,17 @@ def islands(where, names, size=10, hosts=(), relay=""):
             names, hosts, fillvalue=("", "127.0.0.1")
         ):
             inside = ["ip", "netns", "exec", host] if host else []
-            command = [sys.executable, "-c", PROGRAM, where, name, size, ip, relay]
+            command = [
+                sys.executable,
+                "-c",
+                PROGRAM,
+                where,
+                name,
+                size,
+                ip,
+                relay,
+                mbit,
+            ]
             processes[name] = subprocess.Popen(
                 [*inside, *map(str, command)], stdout=subprocess.PIPE, text=True
             )
@@ -83,38 +99,29 @@ def test_five_concurrent_islands_all_find_partners(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
-def test_crash_during_a_transfer_costs_at_most_one_round(tmp_path, number):
+def test_crash_during_a_transfer_delivers_nothing_of_it(tmp_path, number):
     island = connect_peers(str(tmp_path), "z", "model", term=2.0)
     size = 2**23
-    message = Message(0, 0, 1.0, (np.zeros(size, np.int32),))
-    interrupted = threading.Event()
-    with islands(tmp_path, "a", size) as first:
-
-        def interrupt_partner():
-            """Signals the partner after pairing, before its chunks have arrived."""
+    try:
+        with islands(tmp_path, "a", size, mbit=0.1) as first:  # would take 12 minutes
+            peer = wait_until(island.list_live, running=[first["a"]])["a"]
+            wait_until(lambda: island.streams.count_bytes(peer)[1])
             first["a"].send_signal(number)
-            interrupted.set()
-            return message
-
-        while not interrupted.is_set():  # the partner may still be starting
-            assert first["a"].poll() is None
-            assert island.swap(message, 5.0, interrupt_partner) is None
-        with islands(tmp_path, "b", size) as second:
-            received = None
-            while received is None:
-                received = island.swap(message, 20.0)
-            assert {*received.arrays[0][::99].tolist()} == {ord("b")}
-            second["b"].send_signal(signal.SIGTERM)
-            island.leave()
+            with islands(tmp_path, "b", size):
+                [(_, data)] = wait_until(island.streams.take_messages)
+                assert data == b"b" * size
+                wait_until(lambda: "a" not in island.list_live())
+    finally:
+        island.leave()
 
 
 @pytest.mark.slow
 def test_exchanges_resume_after_a_link_failure(links, tmp_path):
-    """A round moves 4 MB each way at 50 Mbit/s, so most failures hit a transfer."""
+    """An exchange moves 4 MB each way at 50 Mbit/s, so most failures hit a transfer."""
 
     with full_mesh(2, 50.0) as network:
         hosts = [(name, address(i)) for i, name in enumerate(network.names)]
-        with islands(tmp_path, "ab", 2**20, hosts) as processes:
+        with islands(tmp_path, "ab", 2**22, hosts) as processes:
             for _ in range(2):
                 assert next_received(processes["a"]) == [ord("b")]
                 assert next_received(processes["b"]) == [ord("a")]
@@ -137,7 +144,7 @@ def test_partitioned_hosts_exchange_through_a_relay(links, tmp_path):
             try:
                 assert relay.stdout.readline().startswith(f"relay at {HEAD}:7377 ")
                 hosts = [(name, "127.0.0.1") for name in network.names]
-                with islands(tmp_path, "ab", 2**20, hosts, HEAD) as processes:
+                with islands(tmp_path, "ab", 2**22, hosts, HEAD) as processes:
                     assert next_received(processes["a"]) == [ord("b")]
                     assert next_received(processes["b"]) == [ord("a")]
             finally:

@@ -37,7 +37,7 @@ def config():
         Path("."),
         steps=100_000,
         optimizer=AdamW(lr=3e-3, warmup=2, schedule="constant"),
-        island=Island(inner_steps=20, fragments=2, delay=2, rendezvous="islands"),
+        island=Island(rendezvous="islands"),
         evaluate=Evaluate(every=0),
         checkpoint=Checkpoint(every=50),
         loggers=("jsonl", slow_down),
@@ -76,7 +76,7 @@ def wait_for(condition, *processes):
 def test_killed_island_rejoins_its_group(tmp_path):
     """CI runs `test_every_folder_ends_with_the_same_model`, with late islands.
 
-    It kills one in `test_crash_during_a_transfer_costs_at_most_one_round`.
+    It kills one in `test_crash_during_a_transfer_delivers_nothing_of_it`.
     """
     (tmp_path / "config.py").write_text(CONFIG)
     one, two = start_island(tmp_path, "a"), start_island(tmp_path, "b")
@@ -101,8 +101,7 @@ def test_killed_island_rejoins_its_group(tmp_path):
     for name in ("a", "b"):
         history = losses(tmp_path / name)
         assert sum(history[-10:]) < 0.8 * sum(history[:10])
-    log_text = (tmp_path / "b.log").read_text()
-    assert "starts from a peer" in log_text or "is the first one" in log_text
+    assert (tmp_path / "b.log").read_text().count("gossips with a") >= 2
     assert not list((tmp_path / "islands/members").iterdir())
 
 
@@ -118,7 +117,7 @@ name, last_step = sys.argv[1], [0]
 def pace(step, state, metrics):
     if name == "slow":
         found = optax.tree.get_all_with_path(state.opt_state, "count")
-        assert step == state.step == found[0][1] == found[-1][1]  # the schedule's
+        assert step == state.step == found[-1][1]  # the schedule's
         Path("skipped" if step > last_step[0] + 1 else "started").touch()
         last_step[0] = step
         time.sleep(0.5)
@@ -144,7 +143,7 @@ def test_every_folder_ends_with_the_same_model(tmp_path):
     env = os.environ | {"XLA_FLAGS": xla_flags(1), "PYTHONPATH": str(ROOT)}
 
     def make_run(name):
-        island = config.Island(name, str(tmp_path / "group"), inner_steps=5, delay=1)
+        island = config.Island(name, str(tmp_path / "group"))
         return dataclasses.replace(base, out=str(tmp_path / name), island=island)
 
     def start(name):

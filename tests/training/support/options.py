@@ -96,7 +96,6 @@ SETTING = "step step error"
 """It changes the model, but not the shape of a weight."""
 ISLAND_GROUP = "tests/islands/test_group.py"
 ISLAND_LOOP = "tests/islands/test_streaming_loop.py"
-ISLAND_STEP = "tests/optim/test_islands.py"
 ROWS = {
     "Run.out": Row("/dev/null/run", "error"),
     "Run.steps": Row(9, "step"),
@@ -253,16 +252,6 @@ ROWS = {
     "Island.address": Elsewhere(ISLAND_LOOP),
     "Island.key": Elsewhere("tests/islands/test_connect.py"),
     "Island.relay": Elsewhere(ISLAND_LOOP),
-    "Island.exchange": Elsewhere(ISLAND_LOOP),
     "Island.max_mbit": Elsewhere(ISLAND_LOOP),
     "Island.may_differ": Elsewhere(ISLAND_GROUP),
-    "Island.inner_steps": Elsewhere(ISLAND_GROUP),
-    "Island.fragments": Elsewhere(ISLAND_GROUP),
-    "Island.delay": Elsewhere(ISLAND_GROUP),
-    "Island.comm_dtype": Elsewhere(ISLAND_GROUP, "wire"),
-    "Island.outer_lr": Elsewhere(ISLAND_GROUP),
-    "Island.momentum": Elsewhere(ISLAND_GROUP),
-    "Island.gamma": Elsewhere(ISLAND_STEP),
-    "Island.nesterov": Elsewhere(ISLAND_STEP),
-    "Island.exchange_inner": Elsewhere(ISLAND_STEP),
 }

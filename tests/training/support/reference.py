@@ -121,7 +121,7 @@ def train(run):
         run.model, run.lora, tokens.tokenizer.vocab_size
     )
     noloco = run.optimizer if isinstance(run.optimizer, config.NoLoCo) else None
-    outer, count = noloco or run.island, run.mesh.replica if noloco else 1
+    count = run.mesh.replica if noloco else 1
     gossip = run.optimizer if isinstance(run.optimizer, config.Gossip) else None
     count = run.mesh.replica if gossip else count
     tx = build_optimizer(get_inner(run.optimizer), run.steps)
@@ -154,12 +154,10 @@ def train(run):
         fast = stack(replicas)
         if gossip:
             fast = jax.tree.map(functools.partial(mix, gossip), initial, *history)
-        if outer and step % outer.inner_steps == 0:
-            index = step // outer.inner_steps - 1
-            partner = (
-                optim.partners("round_robin", count, run.seed, index) if noloco else [0]
-            )
-            slow, momentum = exchange(outer, partner, fast, slow, momentum)
+        if noloco and step % noloco.inner_steps == 0:
+            index = step // noloco.inner_steps - 1
+            partner = optim.partners("round_robin", count, run.seed, index)
+            slow, momentum = exchange(noloco, partner, fast, slow, momentum)
             fast = slow
     params = jax.tree.map(lambda x: x.mean(0), fast)
     held_out = data.eval_batches(tokens.eval, **sizes, limit=run.evaluate.batches)

@@ -73,16 +73,10 @@ def _plan_adoption(state: State, source: Edge) -> None:
     state.plan.actions.append(adopt)
     if not adopt.is_exact:
         state.plan.warnings.append(
-            "adopts a model in 8 bits, which is too coarse for fine-tuning: "
-            "install the same version of jaxlab on all islands"
+            "adopts a model in 8 bits, which is too coarse for fine-tuning, because "
+            "its fragments are too large to send exactly"
         )
-    state.plan.adopts_shared = state.sizes.has_shared and source.offers_shared
-    if state.sizes.has_shared and not source.offers_shared:
-        state.plan.warnings.append(
-            "adopts only the weights, and not the rest of the state, such as a "
-            "moving average: give all islands the same state and the same version "
-            "of jaxlab"
-        )
+    state.plan.adopts_shared = state.sizes.has_shared
     state.plan.adopted_from = source.peer
     state.counts["adoptions"] += 1
 

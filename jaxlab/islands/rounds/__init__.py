@@ -1,1 +1,0 @@
-"""Exchanges in rounds: two islands average all weights at a fixed interval."""
