@@ -171,7 +171,7 @@ def subtract_messages(
     messages: tuple[list[Message], list[Message]],
     num_params: int,
     paired: jax.Array,
-    axis_name: str | None = None,
+    axis_name: str,
 ) -> tuple[list[jax.Array], list[jax.Array], jax.Array, jax.Array]:
     """Subtracts a pair's decoded messages. Partners get the same result up to sign.
 
@@ -182,7 +182,7 @@ def subtract_messages(
         messages: this replica's and the partner's.
         num_params: number of leading arrays that are checked for plausibility.
         paired: bool[], whether there is a partner.
-        axis_name: mesh axis of the replicas, if they are on one mesh.
+        axis_name: mesh axis of the replicas.
 
     Returns:
         Partner's minus own values (0 if unpaired); the new residuals; whether there is
@@ -194,9 +194,7 @@ def subtract_messages(
     plausible = norms_plausible(
         [x.sent for x in checked], [x.received for x in checked]
     )
-    if axis_name is not None:
-        plausible = inner_axes.holds_on_all_shards(plausible, axis_name)
-    paired &= plausible
+    paired &= inner_axes.holds_on_all_shards(plausible, axis_name)
     residuals = [
         jnp.where(paired, x.error, e) for x, e in zip(parts, residuals, strict=False)
     ]

@@ -133,12 +133,12 @@ def test_loops_end_with_one_model_without_a_shared_folder(tmp_path, monkeypatch)
     steps, has_adopted = 10**6, threading.Event()
 
     def run(name, start):
-        params, rng = jnp.zeros(2), random.Random(name)
+        params, rng = jnp.ones(2), random.Random(name)
         options = dict(name=name, rendezvous=str(tmp_path))
         island = islands.join(params, steps=steps, start=start, **options)
         wait_until(lambda: len(island._peers.list_profiles()) == 2)
         for step in island:
-            params = island.sync(np.asarray(params) + np.float32(rng.random()))
+            params = island.sync(np.asarray(params) + np.float32(1e-4 * rng.random()))
             if step - start > 10**5:
                 has_adopted.set()
             has_adopted.wait(0.1)

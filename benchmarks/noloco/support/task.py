@@ -26,8 +26,6 @@ class Sizes:
 
     steps: int = 400
     """steps of the synchronous methods"""
-    inner_steps: int = 10
-    """steps between exchanges (H)"""
     length: int = 32
     """sequence length, in bytes"""
     layers: int = 2
