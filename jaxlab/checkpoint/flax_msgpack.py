@@ -1,14 +1,8 @@
-"""Reads the single files that `flax.training.checkpoints` writes without orbax.
+"""Reads the single files that `flax.training.checkpoints` writes without orbax."""
 
-Such a file is nested msgpack maps, whose leaves are encoded as `flax.serialization`
-describes. It is streamed, whereas Flax's reader holds the file and its arrays at once.
-"""
-
-from collections.abc import Iterator
 from typing import Any
 
-import jax.numpy as jnp
-import msgpack
+import jax
 import numpy as np
 
 from jaxlab.checkpoint import leaves
@@ -18,11 +12,7 @@ from jaxlab.checkpoint.shards import place_array
 from jaxlab.storage import AnyPath
 
 _MAP_HEADERS = {bytes([x]) for x in (*range(0x81, 0x90), 0xDE, 0xDF)}
-"""The first byte of a map that is not empty."""
-_COMPLEX = 2
-"""The extension type of a Python complex; the others are arrays."""
-_CHUNKED = "__msgpack_chunked_array__"
-"""The first key of a map that stands for an array of more than 1 GiB."""
+"""The first byte of a msgpack map that is not empty."""
 
 
 def is_checkpoint(path: AnyPath) -> bool:
@@ -35,60 +25,30 @@ def is_checkpoint(path: AnyPath) -> bool:
 
 def read_types(path: AnyPath) -> dict[str, str]:
     """Returns the type of each leaf, by its name."""
-    return {name: leaves.describe_type(value) for name, value in _stream(path)}
+    return {name: leaves.describe_type(value) for name, value in _load(path).items()}
 
 
 def read(path: AnyPath, requests: list[Leaf]) -> list[Any]:
     """Reads leaves as a `leaves.Read` does; their paths are the names in the file."""
-    targets = {x.path: x.value for x in requests}
-    values = {}
-    for name, value in _stream(path):
-        if name not in targets:
-            continue
+    stored = _load(path)
+    values = []
+    for request in requests:
+        value = stored[request.path]
         if not isinstance(value, str):
-            value = place_array(np.asarray(value), targets[name].sharding)
-        values[name] = value
-    return [values[x.path] for x in requests]
+            value = place_array(np.asarray(value), request.value.sharding)
+        values.append(value)
+    return values
 
 
-def _stream(path: AnyPath) -> Iterator[tuple[str, Any]]:
-    """Yields the name and the value of each leaf."""
-    with path.open("rb") as file:
-        unpacker = msgpack.Unpacker(
-            file, ext_hook=_decode, max_buffer_size=0, strict_map_key=False
-        )
-        try:
-            yield from _walk(unpacker, unpacker.read_map_header(), [])
-        except msgpack.OutOfData:
-            raise CorruptionError(f"{path.name} is truncated") from None
+def _load(path: AnyPath) -> dict[str, Any]:
+    """Returns the value of each leaf, by its name."""
+    from flax import serialization  # other checkpoints work without Flax
 
-
-def _walk(unpacker: Any, size: int, keys: list[str]) -> Iterator[tuple[str, Any]]:
-    """Yields the leaves of a map whose header has been read."""
-    for _ in range(size):
-        key = unpacker.unpack()
-        if key == _CHUNKED:
-            unpacker.skip()
-            yield "/".join(keys), _read_chunked(unpacker)
-            return
-        try:
-            inner_size = unpacker.read_map_header()
-        except ValueError:  # it is a leaf, and nothing has been consumed
-            value = unpacker.unpack()
-            if value is not None:
-                yield "/".join([*keys, str(key)]), value
-        else:
-            yield from _walk(unpacker, inner_size, [*keys, str(key)])
-
-
-def _read_chunked(unpacker: Any) -> np.ndarray:
-    fields = {unpacker.unpack(): unpacker.unpack() for _ in ("shape", "chunks")}
-    values = np.concatenate(list(fields["chunks"].values()))
-    return values.reshape(list(fields["shape"].values()))
-
-
-def _decode(code: int, data: bytes) -> Any:
-    if code == _COMPLEX:
-        return complex(*msgpack.unpackb(data))
-    shape, dtype, buffer = msgpack.unpackb(data)
-    return np.frombuffer(buffer, jnp.dtype(dtype)).reshape(shape)
+    try:
+        tree = serialization.msgpack_restore(path.read_bytes())
+    except ValueError:
+        raise CorruptionError(f"{path.name} is truncated or damaged") from None
+    return {
+        jax.tree_util.keystr(keys, simple=True, separator="/"): value
+        for keys, value in jax.tree.leaves_with_path(tree)
+    }
