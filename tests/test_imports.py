@@ -342,7 +342,7 @@ LAYERS = [
     "_compat errors redaction system",
     "config_json",
     "storage",
-    "data experimental health optim overlap research",
+    "data health optim overlap research",
     "parallel",
     "checkpoint core",
     "models strategies",

@@ -17,8 +17,7 @@ from typing import Any, get_args
 import numpy as np
 
 from benchmarks.common.report import print_report
-from jaxlab.cli import run_main
-from jaxlab.experimental.clos_simulator import (
+from benchmarks.health.support.clos_simulator import (
     Clos,
     Failover,
     Uplink,
@@ -30,6 +29,7 @@ from jaxlab.experimental.clos_simulator import (
     route_planned,
     simulate_adaptive,
 )
+from jaxlab.cli import run_main
 from jaxlab.system.flags import parse_options
 
 GBIT = 1e9

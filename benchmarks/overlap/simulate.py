@@ -17,14 +17,14 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple, get_args
 
 from benchmarks.common.report import print_report
-from jaxlab.cli import run_main
-from jaxlab.experimental.t3_simulator import (
+from benchmarks.overlap.support.t3_simulator import (
     Hardware,
     Policy,
     Result,
     Sublayer,
     simulate,
 )
+from jaxlab.cli import run_main
 from jaxlab.system.flags import parse_options
 
 

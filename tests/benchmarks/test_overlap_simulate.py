@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from benchmarks.overlap import simulate as bench
-from jaxlab.experimental import t3_simulator
-from jaxlab.experimental.t3_simulator import Hardware, Sublayer, simulate
+from benchmarks.overlap.support import t3_simulator
+from benchmarks.overlap.support.t3_simulator import Hardware, Sublayer, simulate
 from tests.support.cases import slow_after
 
 FREE = 1e30  # an effectively infinite rate

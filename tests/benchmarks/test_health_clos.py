@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 from scipy.optimize import linprog
 
 from benchmarks.health import clos as bench
-from jaxlab.experimental import clos_simulator as net
-from jaxlab.experimental.clos_simulator import Clos, Uplink, max_min_rates
+from benchmarks.health.support import clos_simulator as net
+from benchmarks.health.support.clos_simulator import Clos, Uplink, max_min_rates
 
 SMALL = Clos(nodes=4, nics=2, spines=4, qps=4)
 PAIRS = [(0, 1), (2, 3)]
