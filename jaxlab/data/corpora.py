@@ -225,6 +225,12 @@ def list_files(
     return files
 
 
+def list_reserved(manifest: Manifest) -> list[CorpusFile]:
+    """Returns a corpus's validation files, for the corpora that are mixed with it."""
+    files = _describe_files(manifest)
+    return [x._replace(split="reserved") for x in files if x.split == "eval"]
+
+
 def _describe_files(manifest: Manifest) -> list[CorpusFile]:
     entries = manifest.used
     splits: list[str | None] = [None] * len(entries)

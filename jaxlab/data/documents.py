@@ -6,8 +6,10 @@ from typing import Any, NamedTuple
 from jaxlab.data import id_columns, readers
 from jaxlab.data.chat import layouts
 from jaxlab.data.chat.messages import Messages, parse_cell
+from jaxlab.data.chat.template import Conversation
 from jaxlab.data.chat.turns import Renderer, join_pair
 from jaxlab.data.report import Report
+from jaxlab.data.splits import RowHash, hash_messages, hash_text
 from jaxlab.errors import UserError
 from jaxlab.storage import AnyPath
 
@@ -26,7 +28,8 @@ class CorpusFile(NamedTuple):
     name: str
     """Its path relative to the corpus."""
     split: str | None = None
-    """Its split: train, eval or test (unused); None: each document's name decides."""
+    """Its split: train, eval, test (unused) or reserved (another corpus's validation
+    file, whose rows are not trained on); None: each document's hash decides."""
     optional: bool = False
     """Whether it is skipped, rather than rejected, if it is not of its suffix's format
     or has no usable column."""
@@ -92,6 +95,18 @@ def read_file(
         report.skipped_files.append(f"left out: {error}")
 
 
+def hash_content(text: str) -> RowHash:
+    """Returns the hashes of a document's prompt and of its whole record."""
+    if isinstance(text, Conversation):
+        return RowHash(*text.hashes)
+    if not isinstance(text, id_columns.TokenIds):
+        row = hash_text(text)
+        return RowHash(row, row)
+    prompt_length = None if text.in_loss is None else text.in_loss.argmax() or None
+    prompt = text.ids[:prompt_length]
+    return RowHash(hash_text(prompt.tobytes()), hash_text(text.ids.tobytes()))
+
+
 def _read_records(
     file: CorpusFile, options: ReadOptions, report: Report
 ) -> Iterator[Document]:
@@ -106,7 +121,7 @@ def _read_records(
     unit = "row" if is_arrow else "line"
     number = 0
     for record in records:
-        # The name decides the split, so records that share a line are numbered on.
+        # Names decide a stored run's split, so records of one line are numbered on.
         number = max(record.number, number + 1)
         if options.split_by_line:
             number = record.number
@@ -212,6 +227,9 @@ def _render_conversation(
         )
     if not texts:
         notes.append("dropped row: no response to train on")
+    for text in texts:
+        if isinstance(text, Conversation):
+            text.hashes = hash_messages(messages)
     return [*map(_check_unicode, texts)]
 
 

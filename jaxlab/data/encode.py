@@ -233,8 +233,8 @@ def _chunk_documents(
     for split, (_, text) in documents:
         if split is None and has_loss_mask(text):
             raise UserError(
-                "a single conversation cannot be split for evaluation: pass an "
-                "evaluation corpus with --data.validation"
+                "a single conversation, or copies of one, cannot be split for "
+                "evaluation: pass an evaluation corpus with --data.validation"
             )
         if split is None:
             head = min(round(len(text) * (1 - fraction)), len(text) - 1)

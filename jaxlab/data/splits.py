@@ -1,10 +1,13 @@
 """Assigns documents to train, eval and test splits, by file name or by hash."""
 
 import hashlib
-import os
+import heapq
+import json
 import re
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
+from typing import Any, NamedTuple
 
 from jaxlab.data.readers import RECORD_SUFFIXES, format_suffix
 
@@ -22,11 +25,15 @@ V2_KEYWORDS = {
 }
 """The keywords of release 0.2.0, on which the names of its token caches depend."""
 _DATA_SUFFIXES = (*RECORD_SUFFIXES, ".txt", ".text", ".raw", ".tokens")
+SAMPLE_ROWS = 1024
+"""The conversations from which the share of each prompt is estimated."""
 
 
-def name_hash(name: str) -> int:
-    """Returns the first 8 bytes of a name's SHA-256 as a big-endian integer."""
-    return int.from_bytes(hashlib.sha256(os.fsencode(name)).digest()[:8], "big")
+def hash_text(text: str | bytes) -> int:
+    """Returns the first 8 bytes of a text's SHA-256 as a big-endian integer."""
+    if isinstance(text, str):
+        text = text.encode(errors="surrogateescape")  # as in a file's name
+    return int.from_bytes(hashlib.sha256(text).digest()[:8], "big")
 
 
 def split_from_name(
@@ -87,3 +94,76 @@ def _is_surely_split(name: str, split: str, is_dataset: bool) -> bool:
         return is_dataset or suffix not in (".json", ".csv", ".tsv")
     stem = re.sub(r"[-_ \d]", "", path.parts[0].partition(".")[0].lower())
     return is_dataset and stem in SPLIT_KEYWORDS[split].split()
+
+
+class RowHash(NamedTuple):
+    """The hashes that decide a document's split; they are equal for plain text."""
+
+    prompt: int
+    row: int
+
+
+class SplitRule(NamedTuple):
+    """Decides which documents of a corpus are held out."""
+
+    cutoff: int | None = None
+    """Keys below it are held out; None: the split is by files or by position."""
+    common_prompts: frozenset[int] = frozenset()
+    """Prompts that so many rows share that these rows are split one by one."""
+    reserved: frozenset[int] = frozenset()
+    """The keys of the rows of validation files, which are never trained on."""
+
+    def get_key(self, hashes: RowHash) -> int:
+        """Returns the hash that all rows share which must be in one split."""
+        return hashes.row if hashes.prompt in self.common_prompts else hashes.prompt
+
+
+def hash_messages(messages: Sequence[Mapping[str, Any]]) -> RowHash:
+    """Hashes a conversation, whatever its file format and chat template.
+
+    Its prompt is the user's first message, so that its continuations stay with it.
+    """
+    turns = [(x["role"], x["content"].strip(), x.get("tool_calls")) for x in messages]
+    row = json.dumps(turns, default=str)
+    prompt = next((text for role, text, _ in turns if role == "user"), row)
+    return RowHash(hash_text(json.dumps(prompt.split())), hash_text(row))
+
+
+def sample_rows(rows: Collection[RowHash]) -> set[RowHash]:
+    """Returns a uniform sample of the conversations, and the rows with extreme hashes.
+
+    A sample of several samples equals that of all their rows, in any order.
+    """
+    conversations = (x for x in rows if x.prompt != x.row)
+    sample = heapq.nsmallest(SAMPLE_ROWS, conversations, key=lambda x: x.row % 2**48)
+    by_row = sorted(rows, key=lambda x: x.row)
+    by_prompt = sorted(rows)
+    return {*sample, *by_row[:1], *by_row[-1:], *by_prompt[:1], *by_prompt[-1:]}
+
+
+def choose_rule(
+    sample: Collection[RowHash], validation: Collection[RowHash], fraction: float | None
+) -> SplitRule:
+    """Returns the rule for a corpus.
+
+    Args:
+        sample: `sample_rows` of its rows outside of validation files.
+        validation: all rows of validation files.
+        fraction: the fraction to hold out by hash, which is adjusted so that each split
+            gets a row; None: no row is held out that way.
+    """
+    counts = Counter(x.prompt for x in sample if x.prompt != x.row)
+    total = counts.total()
+    # A twentieth of the rows; a small corpus may repeat a prompt more often than that.
+    limit = max(total / 20, min(total / 3, 20), 1)
+    common = {prompt for prompt, count in counts.items() if count > limit}
+    validation_prompts = {x.prompt for x in validation}
+    if sum(counts[prompt] for prompt in validation_prompts - common) > total / 2:
+        common |= validation_prompts  # too little would be left to train on
+    rule = SplitRule(common_prompts=frozenset(common))
+    rule = rule._replace(reserved=frozenset(map(rule.get_key, validation)))
+    keys = set(map(rule.get_key, sample))
+    if fraction is None or len(keys) < 2:
+        return rule
+    cutoff = min(max(round(fraction * 2**64), min(keys) + 1), max(keys))
+    return rule._replace(cutoff=cutoff)

@@ -280,13 +280,13 @@ def test_each_response_token_is_in_one_batch_or_counted(
 
 
 def test_the_command_prints_the_counts_and_a_loss_mask(tmp_path, capsys):
-    rows = [{"Frage": "6 x 7?", "Antwort": 42, "id": 1}] * 8
+    rows = [{"Frage": f"7 x {n}?", "Antwort": n * 7, "id": 1} for n in range(6, 14)]
     rows += [{"Frage": "?", "Antwort": None}, {"Frage": "?" * 99, "Antwort": "no"}]
     corpus = write_rows(tmp_path / "a.jsonl", rows)
     options = "--columns prompt=Frage response=Antwort --seq-len 32 --cache"
     run_data([corpus, *options.split(), str(tmp_path)])
     output = capsys.readouterr().out
-    assert "  context '6 x 7?\\n'\n  loss    '42'\n" in output
+    assert "  context '7 x 6?\\n'\n  loss    '42'\n" in output
     assert "(3 of 10 tokens)" in output  # EOS is in the loss
     assert "rows: 10 read, 9 used, 1 dropped\n" in output
     assert "dropped response: it is empty (1, first in a.jsonl, line 9)\n" in output

@@ -22,6 +22,8 @@ CONVERSATION = [
     {"role": "user", "content": "more"},
     {"role": "assistant", "content": "no"},
 ]
+HELD_OUT = [*CONVERSATION[:3], {"role": "assistant", "content": "hello"}]
+"""A conversation whose hash is lower."""
 WORDS = ["[UNK]", "hello", "world", "more", "no", "user", "assistant", "system"]
 
 
@@ -76,9 +78,9 @@ def test_assistant_spans_are_inferred_from_the_template(tokenizer):
 
 
 def write_conversations(path, count=12):
-    path.write_text(
-        "".join(json.dumps({"messages": CONVERSATION}) + "\n" for _ in range(count))
-    )
+    """Writes copies of `CONVERSATION` to train on, and `HELD_OUT`."""
+    rows = [CONVERSATION] * (count - 1) + [HELD_OUT]
+    path.write_text("".join(json.dumps({"messages": row}) + "\n" for row in rows))
     return str(path)
 
 
@@ -121,7 +123,7 @@ def test_summary_shows_a_loss_mask_and_the_counts(tokenizer, tmp_path):
         folder = data.prepare(str(tmp_path / "a.jsonl"), str(tokenizer), cache=tmp_path)
         return [*data.describe_corpus(data.open_tokens(folder))]
 
-    assert describe([CONVERSATION] * 8 + [CONVERSATION[:1]] * 40) == [
+    assert describe([CONVERSATION] * 7 + [HELD_OUT] + [CONVERSATION[:1]] * 40) == [
         "starts with: '<|im_start|> user hello'",
         "example with its loss mask (4 of 16 tokens):",
         "  context '<|im_start|> user hello <|im_end|> <|im_start|> assistant'",
@@ -161,8 +163,11 @@ def test_chat_formatted_text_gets_no_duplicate_bos_or_eos(tokenizer, tmp_path):
     settings = json.loads((tokenizer / "tokenizer_config.json").read_text())
     settings |= {"bos_token": "<|endoftext|>", "add_bos_token": True}
     (tokenizer / "tokenizer_config.json").write_text(json.dumps(settings))
-    text = "<|endoftext|><|im_start|> user hello <|im_end|>"
-    (tmp_path / "rows.jsonl").write_text((json.dumps({"text": text}) + "\n") * 9)
+    texts = [
+        f"<|endoftext|><|im_start|> user hello{' ' * n}<|im_end|>" for n in range(9)
+    ]
+    lines = [json.dumps({"text": text}) for text in texts]
+    (tmp_path / "rows.jsonl").write_text("\n".join(lines))
     folder = data.prepare(str(tmp_path / "rows.jsonl"), str(tokenizer), cache=tmp_path)
     tokens = data.open_tokens(folder)
     assert tokens.train[:10].tolist() == [2, 0, 8, 4, 1] * 2

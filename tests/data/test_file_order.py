@@ -149,10 +149,11 @@ def test_further_corpora_of_a_mixture_are_shuffled():
 
 def test_documents_that_contain_eos_or_are_long_stay_in_order():
     eos = data.byte_tokenizer().eos
-    turns = [{"input_ids": [1, eos, 2, eos]}] * 20
+    turns = [{"input_ids": [1, eos, n, eos]} for n in range(20)]
     tokens = data.load(write_corpus("turns", "lines.jsonl", turns))
     assert tokens.find_short_documents(LENGTH) is None
-    tokens = data.load(write_corpus("texts", "lines.jsonl", [{"text": "x" * 15}] * 20))
+    texts = [{"text": f"{n:015}"} for n in range(20)]
+    tokens = data.load(write_corpus("texts", "lines.jsonl", texts))
     assert tokens.find_short_documents(4) is None
     assert tokens.find_short_documents(5)[:3].tolist() == [0, 16, 32]
 
@@ -162,7 +163,7 @@ def test_shuffled_batches_are_stable_across_versions():
     first = {}
     for kind in "pairs", "text":
         rows = draw_rows(random.Random(0), kind, 50)
-        tokens = data.load(write_corpus(kind, "lines.jsonl", rows))
+        tokens = data.load(write_corpus(kind, "lines.jsonl", rows), release="0.9")
         first[kind] = tokens.tokenizer.decode(open_batches(tokens)[1].inputs_abt[0, 0])
     assert first["pairs"].startswith("029xF018xD007xB011C033xG048xJ009xB040xI001xA")
     assert first["text"].startswith("xD034xG032xG047xxJ009xB012xxC010xxC038xxH043I")
@@ -200,8 +201,11 @@ def test_stored_and_new_runs_each_get_their_split(has_cache, monkeypatch):
 def test_a_releases_cache_stays_in_use_if_no_records_share_a_line(name, monkeypatch):
     corpus = write_corpus("rows", name, draw_rows(random.Random(0), "pairs", 200))
     released = load_as_release(corpus, monkeypatch)
-    assert data.load(corpus).meta["location"] == released.meta["location"]
-    assert data.load(corpus, cache="new").content_hash == released.content_hash
+    assert (
+        data.load(corpus, release="0.8").meta["location"] == released.meta["location"]
+    )
+    again = data.load(corpus, cache="new", release="0.8")
+    assert again.content_hash == released.content_hash
 
 
 def test_error_in_one_line_json_names_the_line():

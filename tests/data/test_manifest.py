@@ -162,7 +162,7 @@ def test_each_skipped_entry_has_its_reason():
 
 def test_files_that_hold_no_text_count_as_skipped_also_with_cached_tokens():
     for name in "train.txt", "valid.txt", "test.txt":
-        write(f"set/{name}", "x" * 100)
+        write(f"set/{name}", name.ljust(100))
     write("set/empty.md", "")
     write("set/a, b: c.json", '{"name": "site"}')
     write("set/tsconfig.json", "// a comment\n{}")
@@ -187,7 +187,7 @@ def test_json_that_breaks_after_a_good_record_is_still_an_error():
 
 def test_the_validation_corpus_and_a_glob_have_totals_too():
     for name in "a/1.txt", "a/2.txt", "a/deeper/3.txt", "b/4.txt", "b/5.png":
-        write(name)
+        write(name, name.ljust(9))
     summary = load("a/*", validation="b")[1]
     assert "skipped 1 folder, nothing inside matches the glob: a/deeper" in summary
     assert "validation files: 1 used (9 bytes), 1 skipped (9 bytes)" in summary

@@ -111,7 +111,8 @@ def test_cache_with_rows_that_were_wrapped_again_is_renewed(tmp_path, monkeypatc
 
     def load(name):
         corpus = str(tmp_path / name)
-        return data.load(corpus, str(tmp_path / "model"), cache=tmp_path / "cache")
+        cache = tmp_path / "cache"
+        return data.load(corpus, str(tmp_path / "model"), cache=cache, release="0.5")
 
     write_rows(tmp_path / "a.jsonl", [ROW] * 4)
     write_rows(tmp_path / "b.jsonl", [{"prompt": "Hello", "completion": "Ahoy"}] * 4)

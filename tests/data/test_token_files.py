@@ -25,7 +25,6 @@ from jaxlab.data import (
     token_files,
     train_batches,
 )
-from jaxlab.data.token_files import job
 from jaxlab.errors import ConfigError, UserError
 from tests.data.support.corpora import read_corpus
 from tests.support import ROOT
@@ -79,8 +78,8 @@ def test_token_files_hold_every_document_once(corpus, cache, tokenizer):
     )
     cutoff = round(0.3 * 2**64)
     expected = {True: [], False: []}
-    for name, text in read_corpus(corpus):
-        expected[splits.name_hash(name) < cutoff].append(text)
+    for _, text in read_corpus(corpus):
+        expected[splits.hash_text(text) < cutoff].append(text)
     assert (train, held_out) == (expected[False], expected[True])
     assert len(train) > len(held_out) > 1
     assert tokens.meta["documents"] == {"train": len(train), "eval": len(held_out)}
@@ -139,23 +138,22 @@ names = st.lists(st.text(min_size=1, max_size=5), min_size=2, max_size=40, uniqu
 @given(names=names, fraction=st.floats(0.001, 0.999))
 @quick
 def test_each_split_gets_a_document(names, fraction):
-    # Each part reports its lowest and highest hash; here it has one document.
-    scans = [{"extremes": {"usual": [splits.name_hash(name)] * 2}} for name in names]
-    cutoff = job._choose_cutoff(scans, fraction)
-    below = [splits.name_hash(name) < cutoff for name in names]
+    rows = [splits.RowHash(x, x) for x in map(splits.hash_text, names)]
+    cutoff = splits.choose_rule(splits.sample_rows(rows), (), fraction).cutoff
+    below = [splits.hash_text(name) < cutoff for name in names]
     assert any(below) and not all(below)
     # The cutoff is clamped only if a split would be empty.
-    unclamped = [splits.name_hash(name) < round(fraction * 2**64) for name in names]
+    unclamped = [splits.hash_text(name) < round(fraction * 2**64) for name in names]
     if any(unclamped) and not all(unclamped):
         assert below == unclamped
     else:
         assert sum(a != b for a, b in zip(below, unclamped, strict=True)) == 1
 
 
-def test_name_hash_is_sha256_prefix():
+def test_hash_is_sha256_prefix():
     # First 8 bytes of `printf os.py | sha256sum`.
-    assert f"{splits.name_hash('os.py'):016x}" == "d9d7c69c64b6688c"
-    fractions = [splits.name_hash(f"{i}.txt") / 2**64 for i in range(4000)]
+    assert f"{splits.hash_text('os.py'):016x}" == "d9d7c69c64b6688c"
+    fractions = [splits.hash_text(f"{i}.txt") / 2**64 for i in range(4000)]
     assert np.mean(np.array(fractions) < 0.1) == pytest.approx(0.1, abs=0.02)
 
 
@@ -199,10 +197,11 @@ def test_long_documents_are_encoded_in_chunks(corpus, cache, tokenizer, monkeypa
 
 
 def test_bpe_is_not_trained_on_held_out_text(tmp_path, cache):
-    by_hash = sorted((f"{i}.txt" for i in range(9)), key=splits.name_hash)
-    for name in by_hash:
-        word = "zebra" if name == by_hash[0] else "horse"
-        (tmp_path / name).write_text(f"a {word} is a {word}\n" * 50)
+    texts = [f"{i}: " + "a horse is a horse\n" * 50 for i in range(9)]
+    zebras = (f"{i}: " + "a zebra is a zebra\n" * 50 for i in itertools.count())
+    texts.append(next(x for x in zebras if splits.hash_text(x) < 0.01 * 2**64))
+    for i, text in enumerate(texts):
+        (tmp_path / f"{i}.txt").write_text(text)
     folder = prepare(str(tmp_path / "*.txt"), "bpe:300", cache=cache)
     tokenizer = open_tokens(folder).tokenizer
     assert len(tokenizer.encode(" horse")) == 1
@@ -630,8 +629,8 @@ def test_the_script_prepares_and_reports(corpus, cache):
     assert (result.returncode, result.stderr) == (0, "")
     folder, train, held_out, vocabulary, start, files = result.stdout.splitlines()
     tokens = open_tokens(folder)
-    assert train == f"train: {len(tokens.train):,} tokens in 22 documents"
-    assert held_out == f"eval: {len(tokens.eval):,} tokens in 8 documents"
+    assert train == f"train: {len(tokens.train):,} tokens in 21 documents"
+    assert held_out == f"eval: {len(tokens.eval):,} tokens in 9 documents"
     assert vocabulary == "vocabulary: 257"
     assert start == "starts with: 'document 0 says é'"
     size = sum(file.stat().st_size for file in Path(corpus).iterdir())

@@ -111,7 +111,6 @@ def test_a_released_folder_has_the_same_hash_and_is_renewed_if_outdated():
     old = data.load("a.jsonl", keep_outdated=True)
     assert old.content_hash == new.content_hash and "report" not in old.meta
     assert "report" in data.load("a.jsonl").meta
-    assert data.prepare("a.jsonl") == path.parent
 
 
 # ------------------------------------------------------------------------ shards
@@ -231,22 +230,25 @@ def test_sharded_arrays_index_like_numpy():
 
 @pytest.mark.parametrize("suffix", ["jsonl", "parquet"])
 def test_id_columns_keep_their_labels_and_lose_their_padding(suffix):
-    row = {"input_ids": [5, 6, 7, 0], "attention_mask": [1, 1, 1, 0]}
-    rows = [row | {"labels": [-100, -100, 7, -100]}] * 5
+    row = {"attention_mask": [1, 1, 1, 0], "labels": [-100, -100, 7, -100]}
+    rows = [row | {"input_ids": [5, n, 7, 0]} for n in range(5)]
     write_rows("a.jsonl", rows)
     if suffix == "parquet":
         import pyarrow.parquet
 
         pyarrow.parquet.write_table(pyarrow.Table.from_pylist(rows), "a.parquet")
     tokens = data.load(f"a.{suffix}")
-    assert tokens.train.tolist() == [5, 6, 7] * 4
+    stored = [*tokens.train.reshape(4, 3).tolist(), tokens.eval.tolist()]
+    assert sorted(stored) == [[5, n, 7] for n in range(5)]
     assert np.array_equal(tokens.flags("train"), [2, 0, 1] * 4)
 
 
 def test_id_columns_without_a_mask_are_plain_text():
-    write_rows("a.jsonl", [{"mine": [1, 2, 256], "labels": [1, 2, 256]}] * 5)
+    rows = [[1, n, 256] for n in range(5)]
+    write_rows("a.jsonl", [{"mine": ids, "labels": ids} for ids in rows])
     tokens = data.load("a.jsonl", text_field="mine")
-    assert tokens.train.tolist() == [1, 2, 256] * 4 and tokens.flags("train") is None
+    assert sorted([*tokens.train.reshape(4, 3).tolist(), tokens.eval.tolist()]) == rows
+    assert tokens.flags("train") is None
     with pytest.raises(UserError, match="BPE cannot be trained"):
         data.load("a.jsonl", "bpe:300", text_field="mine")
 
@@ -472,15 +474,16 @@ def test_shards_in_a_bucket_give_the_same_batches(bucket):
 
 
 def test_the_command_reports_counts_and_the_loss_mask(capsys):
-    rows = [{"prompt": "?" * size, "completion": "yes"} for size in [2] * 30 + [40] * 9]
+    prompts = [f"{n:02}" + "?" * 38 * (n >= 30) for n in range(39)]
+    rows = [{"prompt": prompt, "completion": "yes"} for prompt in prompts]
     write_rows("a.jsonl", rows)
     command.main(["a.jsonl", "--seq-len", "16"])
     output = capsys.readouterr().out
     for text in (
         "39 read, 39 used",
-        "context '??'",
+        "context '00'",
         "loss    'yes'",
-        "turn and 9 dropped",
+        "turn and 8 dropped",
     ):
         assert text in output
     write_shard("train.bin", IDS)

@@ -362,7 +362,8 @@ def read_chat() -> dict[str, Any]:
     from jaxlab import data
 
     (stored,) = Path("chat_tokens").glob("chats-*")
-    encoded = data.prepare("chats.jsonl", "tokenizer", eval_fraction=0.2, cache="new")
+    options: dict[str, Any] = {"eval_fraction": 0.2, "cache": "new", "release": "0.2"}
+    encoded = Path(data.load("chats.jsonl", "tokenizer", **options).meta["location"])
     return {"stored": read_tokens(stored), "encoded again": read_tokens(encoded)}
 
 

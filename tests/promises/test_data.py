@@ -151,8 +151,11 @@ def test_token_cache_is_reused(
     (stored,) = Path().glob(pattern)
     stored = read_samples.relocate_tokens(stored, tmp_path / corpus, tokenizer)
     mtimes = {path: path.stat().st_mtime_ns for path in stored.iterdir()}
-    prepared = data.prepare(corpus, tokenizer, eval_fraction=0.2, cache=stored.parent)
-    assert prepared == stored
+    options = {"cache": stored.parent, "release": "0.2", "keep_outdated": True}
+    prepared = data.load(corpus, tokenizer, eval_fraction=0.2, **options).meta[
+        "location"
+    ]
+    assert prepared == str(stored)
     assert mtimes == {path: path.stat().st_mtime_ns for path in stored.iterdir()}
     data.open_tokens(prepared, verify=True)
 

@@ -136,6 +136,54 @@ def test_changed_data_gets_a_warning_and_moved_data_does_not(run, capsys):
     assert "on corpus, not other" in capsys.readouterr().err
 
 
+def record_inputs(run):
+    tokens = load_tokens(run.data, run.data.corpus)
+    corpus = provenance.Input(run.data.corpus, tokens.content_hash)
+    split = provenance.identify_split(tokens)
+    return provenance.Provenance(provenance.Input("", ""), corpus, split=split)
+
+
+ROWS = [json.dumps({"text": f"Row {n}"}) + "\n" for n in range(100)]
+TEXTS = {f"{n}.txt": f"Text {n}" for n in range(40)}
+SPLIT_FILES = {"train.jsonl": ROWS[:80], "val.jsonl": ROWS[80:90]}
+
+
+@pytest.mark.parametrize(
+    "release, files, changed, moves_rows",
+    [
+        ("0.10", {"a.jsonl": ROWS[:80]}, {"a.jsonl": ROWS[:10:-1]}, False),
+        ("0.10", {"a.txt": ROWS[:80]}, {"a.txt": ROWS}, True),
+        ("0.10", {"a.jsonl": ROWS}, {"val.jsonl": ROWS[:30]}, True),
+        ("0.10", SPLIT_FILES, {"train.jsonl": ROWS[:70]}, False),
+        ("0.10", SPLIT_FILES, {"val.jsonl": ROWS[80:]}, False),
+        ("0.10", SPLIT_FILES, {"val.jsonl": ROWS[70:90]}, True),
+        ("0.9", {"a.jsonl": ROWS[1:]}, {"a.jsonl": ROWS}, True),
+        ("0.9", TEXTS, {"new.txt": "More"}, False),
+    ],
+)
+def test_a_change_that_may_move_rows_across_the_split_is_refused(
+    tmp_path, release, files, changed, moves_rows
+):
+    def write(contents):
+        for name, lines in contents.items():
+            (tmp_path / "corpus" / name).write_text("".join(lines))
+
+    (tmp_path / "corpus").mkdir()
+    run = config.Run(str(tmp_path), data=config.Data(str(tmp_path / "corpus")))
+    run = with_data(run, cache=str(tmp_path), eval_fraction=0.2, release=release)
+    write(files)
+    before = record_inputs(run)
+    if release == "0.9":  # which recorded no split
+        before = before._replace(split=provenance.Split())
+    provenance.check_resume(run, before, record_inputs(run))
+    write(changed)
+    now = record_inputs(run)
+    if moves_rows:
+        with pytest.raises(UserError, match="rows may move .* undo the change"):
+            provenance.check_resume(run, before, now)
+    provenance.check_resume(with_data(run, allow_change=moves_rows), before, now)
+
+
 @pytest.mark.slow
 def test_saved_config_works_from_any_directory(original, run, tmp_path, monkeypatch):
     folder = original[0]

@@ -29,6 +29,8 @@ class Conversation(ChatText):
     plain: bool = False
     """Whether it is a prompt and a completion without a template. These are encoded as
     ordinary text, between BOS and EOS."""
+    hashes: tuple[int, int] = (0, 0)
+    """`splits.hash_messages` of the record that it comes from."""
 
 
 def get_chat_template(tokenizer: object) -> str | list[dict[str, str]] | None:

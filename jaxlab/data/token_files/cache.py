@@ -22,7 +22,7 @@ from jaxlab.data.token_files.line_splits import make_split_key
 from jaxlab.data.token_files.workers import Workers
 from jaxlab.data.tokenizer import Tokenizer, bos_ids, byte_tokenizer, load_tokenizer
 from jaxlab.errors import ConfigError, UserError
-from jaxlab.system import logs
+from jaxlab.system import logs, releases
 from jaxlab.system.files import absolute_path
 
 logger = logs.get_logger(__name__)
@@ -45,11 +45,12 @@ def prepare(
 ) -> storage.AnyPath:
     """Tokenizes a corpus into a folder of token files, unless it is already cached.
 
-    A document is held out if the hash of its name, scaled to [0, 1), is below
-    `eval_fraction`, so it stays in its split when other files change. Each split gets
-    at least one document; of a single document, the last `eval_fraction` of the
-    characters is held out. If files are named as `train`, `validation` and `test`
-    splits, `validation` is held out instead and `test` is ignored.
+    A document is held out if the hash of its text, or of a conversation's prompt, is
+    below `eval_fraction` when scaled to [0, 1). Copies thus share a split, whatever the
+    order of the rows. Each split gets at least one document; of a single document, the
+    last `eval_fraction` of the characters is held out. If files are named as `train`,
+    `validation` and `test` splits, `validation` is held out instead, its rows are left
+    out of the other files, and `test` is ignored.
 
     The work is split by file and resumes after a kill; the tokens are the same however
     it was split. The folder is complete once it has a meta.json. Its name depends on
@@ -101,17 +102,6 @@ def prepare(
     )
     folder = entry.fill(Workers(*hosts, ray))
     entry.account_for_files(_read_meta(folder))
-    if folder != entry.folder:  # a release's folder stays in use if it was right
-        old = _read_meta(entry.folder)
-        new = _read_meta(folder)
-        flags = [
-            f"{split}.flags" for split in old["sha256"] if old.get("conversations")
-        ]
-        if old["sha256"] == new["sha256"] and all(
-            (entry.folder / name).read_bytes() == (folder / name).read_bytes()
-            for name in flags
-        ):
-            return entry.folder
     return folder
 
 
@@ -119,7 +109,8 @@ class CacheEntry:
     """The place of a corpus in the cache.
 
     The arguments are those of `load`, with the manifests of `corpora.find_corpus` in
-    place of the corpora's names.
+    place of the corpora's names. In a mixture, `main` is that of the main corpus, whose
+    validation rows this one must not train on.
     """
 
     def __init__(
@@ -134,18 +125,25 @@ class CacheEntry:
         validation: Manifest | None,
         columns: Sequence[str],
         split_by_line: bool = False,
+        release: str = releases.CURRENT,
+        main: Manifest | None = None,
     ):
         self.tokenizer = resolved = resolve_tokenizer(tokenizer)
         self._columns = tuple(columns)
         self._manifests = {"files": manifest}
         if validation is not None and validation.corpus != manifest.corpus:
             self._manifests["validation files"] = validation
+        files = corpora.list_files(manifest, validation)
+        splits = [file.split for file in files]
+        by_name = split_by_line or releases.is_before(release, "0.10")
+        reserved = [] if by_name or main is None else corpora.list_reserved(main)
+        # A built-in corpus keeps one held-out split, on which all models are compared.
+        by_name |= manifest.kind == "built-in" and not (validation or reserved)
         self._files = [
             # Ray's workers have another working directory.
             file._replace(path=_to_absolute(file.path))
-            for file in corpora.list_files(manifest, validation)
+            for file in (*files, *reserved)
         ]
-        splits = [file.split for file in self._files]
         corpus = manifest.corpus
         key = {
             "format": _KEY_FORMAT,
@@ -165,14 +163,19 @@ class CacheEntry:
             key["encoding"] = encoding
         if validation is not None:
             key["validation"] = [validation.corpus, corpora.compute_version(validation)]
+        if main is not None and reserved:
+            key["reserved"] = [main.corpus, corpora.compute_version(main)]
         self._key = key
         label = re.sub(r"\W+", "-", f"{Path(corpus).name} {Path(tokenizer).stem}")
         self._label = label.strip("-")[-64:]
         root = cache or os.environ.get("JAXLAB_CACHE") or "~/.cache/jaxlab"
         self._root = storage.as_path(root)
-        self._split_by_line = split_by_line
-        meta = _read_meta(self._locate(key))
-        key |= make_split_key(meta, self._files, encoding, split_by_line)
+        if by_name:
+            self._split_by = "line" if split_by_line else "record"
+            meta = _read_meta(self._locate(key))
+            key |= make_split_key(meta, self._files, encoding, split_by_line)
+        else:
+            self._split_by = key["split_by"] = "content"
         self.folder = self._locate(key)
 
     def fill(self, workers: Workers, keep_outdated: bool = False) -> storage.AnyPath:
@@ -194,7 +197,7 @@ class CacheEntry:
             folder = self._locate(key)
         try:
             if not is_complete(folder):
-                reading = self._columns, self._split_by_line
+                reading = self._columns, self._split_by
                 write_folder(
                     folder, key, self._files, self.tokenizer, *reading, workers
                 )

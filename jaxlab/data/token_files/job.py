@@ -24,12 +24,14 @@ from pathlib import Path
 from typing import Any, NamedTuple, TextIO
 
 from jaxlab import storage
-from jaxlab.data import corpora, encode
+from jaxlab.data import corpora, encode, splits
 from jaxlab.data.chat import Conversation, get_chat_template, make_renderer
 from jaxlab.data.corpora import CorpusFile, Document
+from jaxlab.data.documents import hash_content
 from jaxlab.data.id_columns import TokenIds
+from jaxlab.data.readers import RECORD_SUFFIXES, format_suffix
 from jaxlab.data.report import Report
-from jaxlab.data.splits import name_hash, split_from_name
+from jaxlab.data.splits import RowHash, SplitRule
 from jaxlab.data.token_files import fetch, spool
 from jaxlab.data.token_files import folder as layout
 from jaxlab.data.token_files.workers import RunTasks, Workers, open_workers
@@ -38,7 +40,8 @@ from jaxlab.errors import UserError
 from jaxlab.system.files import absolute_path
 
 _PART_BYTES = 2**25  # of source files; it determines the content hash, not the tokens
-_WORK_FORMAT = 2  # of the intermediate results
+_WORK_FORMAT = 3  # of the intermediate results
+_UNUSED_SPLITS = ("test", "reserved")
 _LARGE_TEXT_CHARACTERS = 2**21  # BPE takes a second, and likely fills its vocabulary
 
 
@@ -73,18 +76,13 @@ class _Job(NamedTuple):
     folder: storage.AnyPath
     key: dict[str, Any]
     columns: tuple[str, ...]
-    split_by_line: bool
+    split_by: str  # "content"; or the name of a document's "record" or JSON "line"
     parts: list[list[CorpusFile]]
     tokenizer: _PortableTokenizer | None  # None until BPE is trained
     # Known after the first pass:
-    cutoff: int | None = None  # see `_choose_cutoff`
+    rule: SplitRule = SplitRule()
     with_flags: bool = False
     spooled: Sequence[frozenset[int]] = ()  # for each part, indices of its files
-
-    @property
-    def split_by(self) -> str:
-        """The unit of JSON that goes to one split; see `line_splits`."""
-        return "line" if self.split_by_line else "record"
 
     @property
     def work(self) -> storage.AnyPath:
@@ -107,14 +105,14 @@ def write_folder(
     files: Sequence[CorpusFile],
     tokenizer: Tokenizer | int,
     columns: tuple[str, ...],
-    split_by_line: bool,
+    split_by: str,
     workers: Workers,
 ) -> None:
     """Writes the token files of a corpus's `files`, which the cache `key` describes."""
     parts = _group_files(files)
     folder = absolute_path(folder) if isinstance(folder, Path) else folder
     given = None if isinstance(tokenizer, int) else _PortableTokenizer(tokenizer)
-    job = _Job(folder, key, columns, split_by_line, parts, given)
+    job = _Job(folder, key, columns, split_by, parts, given)
     # Callers wait for the first, unless they share the work and lock only to commit.
     alone = workers.hosts == 1 or len(parts) == 1
     folder.parent.mkdir(parents=True, exist_ok=True)
@@ -174,20 +172,20 @@ def _run_passes(
         totals.update(scan["counts"])
 
     corpus = job.key["corpus"]
-    splits = {file.split or "train" for file in itertools.chain(*job.parts)}
+    file_splits = {file.split or "train" for file in itertools.chain(*job.parts)}
     # A corpus without training files serves only for evaluation.
-    needed_split = "train" if "train" in splits else "eval"
+    needed_split = "train" if "train" in file_splits else "eval"
     if not totals[needed_split]:
         raise corpora.empty_error(corpus, report)
 
-    if "eval" in splits:
-        cutoff = None
+    if "eval" in file_splits:
+        rule = _choose_rule(scans, None)
         split_method = "files"
     else:
-        cutoff = _choose_cutoff(scans, job.key["eval_fraction"])
-        split_method = "position" if cutoff is None else "document"
+        rule = _choose_rule(scans, job.key["eval_fraction"])
+        split_method = "position" if rule.cutoff is None else "document"
     job = job._replace(
-        cutoff=cutoff,
+        rule=rule,
         with_flags=totals["conversations"] > 0,
         spooled=[frozenset(scan["spooled"]) for scan in scans],
     )
@@ -206,18 +204,27 @@ def _run_passes(
     for part in parts:
         # meta.json lists the parts, but has only the total of these counts.
         special += Counter(part.pop("special"))
+    documents = _sum_by_split(parts, "documents")
     left_out = {}
+    if copies := sum(part.pop("copies") for part in parts):
+        left_out["copies"] = copies
+    if copies and not documents["train"]:
+        raise UserError(
+            f"every training row of {corpus} is also in the validation data, so none is"
+            " left to train on: validate on other rows, or omit --data.validation"
+        )
     if totals["test"]:
         left_out["test"] = totals["test"]
     left_out["files"] = report.skipped_files
     return job, job.key | {
         "split": split_method,
         "split_by": job.split_by,
+        "split_rule": _identify_rule(job),
         "left_out": left_out,
         **encode.describe_tokenizer(tokenizer.value),
         "conversations": totals["conversations"],
         "special": dict(special.most_common(3)),
-        "documents": _sum_by_split(parts, "documents"),
+        "documents": documents,
         "tokens": _sum_by_split(parts, "tokens"),
         "content": layout.hash_parts(parts, job.with_flags),
         "report": report.to_json(),
@@ -266,23 +273,33 @@ def _make_read_options(job: _Job) -> corpora.ReadOptions:
         render = make_renderer(job.tokenizer.value)
     field = job.key["text_field"]
     encoding = job.key.get("encoding")
-    return corpora.ReadOptions(field, encoding, render, job.columns, job.split_by_line)
+    by_line = job.split_by == "line"
+    return corpora.ReadOptions(field, encoding, render, job.columns, by_line)
 
 
 def _locate_spool(job: _Job, number: int) -> storage.AnyPath:
     return job.work / layout.format_part_name(number, "spool.jsonl")
 
 
+def _hash_document(job: _Job, document: Document) -> RowHash:
+    if job.split_by == "content":
+        return hash_content(document.text)
+    name = splits.hash_text(document.name)
+    return RowHash(name, name)
+
+
 def _scan_part(job: _Job, number: int) -> dict[str, Any]:
-    """Counts a part's documents, and finds the extremes of their names' hashes."""
+    """Counts a part's documents, and collects the hashes that `_choose_rule` needs."""
     options = _make_read_options(job)
     report = Report()
     counts = Counter()
-    extremes: dict[str, list[int]] = {}
+    hashes: dict[str, set[RowHash]] = {"usual": set(), "other": set(), "eval": set()}
+    by_content = job.split_by == "content"
+    has_training = any(x.split in (None, "train") for x in itertools.chain(*job.parts))
     spooled: list[int] = []
 
     def read_file(index: int, file: CorpusFile, output: TextIO) -> Iterator[Document]:
-        if file.split == "test":
+        if file.split in _UNUSED_SPLITS:
             return corpora.read_file(file, options)
         documents = corpora.read_file(file, options, report)
         first = list(itertools.islice(documents, 1))
@@ -293,19 +310,28 @@ def _scan_part(job: _Job, number: int) -> dict[str, Any]:
         spooled.append(index)
         return spool.write_through(output, documents)
 
+    def record_hash(document: Document, kind: str) -> None:
+        hashes[kind].add(_hash_document(job, document))
+        if kind != "eval" and len(hashes[kind]) > 8 * splits.SAMPLE_ROWS:
+            hashes[kind] = splits.sample_rows(hashes[kind])
+
     def read(output: TextIO) -> Iterator[Document]:
         for index, file in enumerate(fetch.fetch_ahead(job.parts[number])):
-            is_used = file.split != "test"
-            is_usual = split_from_name(file.name) in (None, "train")
-            kind = "usual" if is_usual else "other"
+            is_used = file.split not in _UNUSED_SPLITS
+            is_validation = file.split in ("eval", "reserved")
+            is_usual = by_content or splits.split_from_name(file.name) in (
+                None,
+                "train",
+            )
             for document in read_file(index, file, output):
                 counts[file.split or "train"] += 1
                 counts["characters"] += len(document.text)
                 counts["conversations"] += is_used and encode.has_loss_mask(document[1])
                 counts["tokenized"] += is_used and isinstance(document.text, TokenIds)
-                if file.split is None:
-                    hashes = [name_hash(document.name), *extremes.get(kind, ())]
-                    extremes[kind] = [min(hashes), max(hashes)]
+                if file.split in (None, "train"):
+                    record_hash(document, "usual" if is_usual else "other")
+                elif is_validation and by_content and has_training:
+                    record_hash(document, "eval")
                 yield document
 
     with spool.create(_locate_spool(job, number)) as output:
@@ -313,27 +339,34 @@ def _scan_part(job: _Job, number: int) -> dict[str, Any]:
             pass
     return {
         "counts": counts,
-        "extremes": extremes,
+        "usual": sorted(splits.sample_rows(hashes["usual"])),
+        "other": sorted(splits.sample_rows(hashes["other"])),
+        "eval": sorted(hashes["eval"]),
         "report": report.to_json(),
         "spooled": spooled,
     }
 
 
-def _choose_cutoff(scans: Sequence[dict[str, Any]], fraction: float) -> int | None:
-    """Returns the `name_hash` below which a document is held out.
+def _choose_rule(scans: Sequence[dict[str, Any]], fraction: float | None) -> SplitRule:
+    """Returns `splits.choose_rule` for the hashes that the first pass has collected.
 
-    It is `fraction * 2**64`, clamped so that each split gets a document. A single
-    document has no cutoff, and is split by position instead.
+    In a split by name, files that are named as another split count only if alone.
     """
-    usual, other = (
-        [value for scan in scans for value in scan["extremes"].get(kind, ())]
-        for kind in ("usual", "other")
+    usual, other, validation = (
+        {RowHash(*hashes) for scan in scans for hashes in scan[kind]}
+        for kind in ("usual", "other", "eval")
     )
-    lowest = min(usual or other)
-    highest = max(usual or other)
-    if lowest == highest:
+    return splits.choose_rule(splits.sample_rows(usual or other), validation, fraction)
+
+
+def _identify_rule(job: _Job) -> str | None:
+    """Returns a name for the rule, if a row's split does not depend on other rows."""
+    files = itertools.chain(*job.parts)
+    has_line_numbers = any(format_suffix(x.path) in RECORD_SUFFIXES for x in files)
+    if job.rule.cutoff is None or (job.split_by != "content" and has_line_numbers):
         return None
-    return min(max(round(fraction * 2**64), lowest + 1), highest)
+    rule = [job.split_by, job.rule.cutoff, sorted(job.rule.common_prompts)]
+    return layout.hash_json(rule)[:16]
 
 
 def _read_part(
@@ -349,14 +382,17 @@ def _read_part(
         for index, file in enumerate(job.parts[number]):
             if index in spooled:
                 yield file, spool.read_next_file(lines)
-            elif file.split != "test":
+            elif file.split not in _UNUSED_SPLITS:
                 yield file, corpora.read_file(file, options)
 
 
 def _read_labeled(
-    job: _Job, numbers: Iterable[int], label: str
+    job: _Job, numbers: Iterable[int], label: str, counts: Counter[str]
 ) -> Iterator[tuple[str | None, Document]]:
-    """Yields these parts' documents with their splits, for `encode.write_documents`."""
+    """Yields these parts' documents with their splits, for `encode.write_documents`.
+
+    A copy of a validation row is left out, and added to `counts["copies"]`.
+    """
     split: str | None = None
 
     def read() -> Iterator[Document]:
@@ -367,14 +403,17 @@ def _read_labeled(
                 yield from documents
 
     for document in encode.show_progress(read(), label):
-        if split is None and job.cutoff is not None:
-            yield "eval" if name_hash(document.name) < job.cutoff else "train", document
+        key = job.rule.get_key(_hash_document(job, document))
+        if split != "eval" and key in job.rule.reserved:
+            counts["copies"] += 1
+        elif split is None and job.rule.cutoff is not None:
+            yield "eval" if key < job.rule.cutoff else "train", document
         else:
             yield split, document
 
 
 def _train_bpe(characters: int, job: _Job, _: int) -> dict[str, str]:
-    documents = _read_labeled(job, range(len(job.parts)), "training BPE")
+    documents = _read_labeled(job, range(len(job.parts)), "training BPE", Counter())
     fraction = job.key["eval_fraction"]
     vocab = job.key["tokenizer"]
     tokenizer = encode.fit_bpe(documents, fraction, characters, vocab)
@@ -384,7 +423,8 @@ def _train_bpe(characters: int, job: _Job, _: int) -> dict[str, str]:
 def _encode_part(job: _Job, number: int) -> dict[str, Any]:
     """Stores a part's token files, and returns their counts and checksums."""
     assert job.tokenizer is not None
-    documents = _read_labeled(job, [number], "encoding")
+    counts = Counter()
+    documents = _read_labeled(job, [number], "encoding", counts)
     work = job.work if isinstance(job.work, Path) else None
     with tempfile.TemporaryDirectory(dir=work, ignore_cleanup_errors=True) as temporary:
         stats = encode.write_documents(
@@ -400,7 +440,7 @@ def _encode_part(job: _Job, number: int) -> dict[str, Any]:
                 file.replace(work / name)
             elif file.stat().st_size:
                 storage.copy_file(file, job.folder / "parts" / name)
-    return stats
+    return stats | {"copies": counts["copies"]}
 
 
 def _commit(job: _Job, meta: dict[str, Any]) -> None:

@@ -1,7 +1,7 @@
 """Keeps token files that are split by JSON line apart from those split by record.
 
 Up to jaxlab 0.7, all JSON records of one line went to the same split. Stored runs need
-that split, and new ones must not get it. The two agree if each record has its own line,
+that split; later runs must not get it. The two agree if each record has its own line,
 so the token files of those releases stay in use for such corpora.
 """
 

@@ -48,6 +48,7 @@ class _Options(NamedTuple):
     keep_outdated: bool = False
     split_by_line: bool = False
     release: str = releases.CURRENT
+    main: Manifest | None = None  # see `CacheEntry`
 
 
 class _Source(NamedTuple):
@@ -102,8 +103,8 @@ def load(
             a large text, to start work for the cores that this leaves idle.
         split_by_line: put all JSON records of one line into the same split, as a run
             that began with jaxlab 0.7 or earlier must.
-        release: read those files of a folder that this release of jaxlab read, such as
-            "0.8", as a run that began with it must.
+        release: read and split the files as this release of jaxlab did, such as "0.8",
+            as a run that began with it must.
 
     Raises:
         UserError: a corpus cannot be read, or was written with another tokenizer.
@@ -135,6 +136,8 @@ def load(
     source = _mark_mixed_in(find_source(corpus), others)
     held_out = None if validation is None else find_source(validation)
     tokens = _load_corpus(source, tokenizer, held_out, options)
+    if held_out is None:
+        options = options._replace(main=source.text)
     mixed = []
     for other, (name, fraction) in zip(others, fractions, strict=True):
         loaded = _load_alike(other, tokens, options, held_out)
@@ -235,6 +238,8 @@ def _tokenize(
         validation=validation,
         columns=options.columns,
         split_by_line=options.split_by_line,
+        release=options.release,
+        main=options.main,
     )
     folder = entry.fill(options.workers, options.keep_outdated)
     tokens = open_tokens(folder, verify=options.verify)
@@ -410,7 +415,7 @@ def _replace_eval(tokens: Tokens, validation: _Source, options: _Options) -> Tok
     ids = np.concatenate([other.train[:], other.eval[:]])
     parts = [f[:] for f in map(other.flags, ("train", "eval")) if f is not None]
     flags = np.concatenate(parts) if parts else None
-    meta: dict[str, Any] = tokens.meta | {"split": "files"}
+    meta: dict[str, Any] = tokens.meta | {"split": "files", "split_rule": None}
     meta["flags"] = {"train": tokens.flags("train"), "eval": flags}
     meta["content"] = meta["content"] | {"eval": hash_json(other.meta["content"])}
     meta["tokens"] = {"train": len(tokens.train), "eval": len(ids)}

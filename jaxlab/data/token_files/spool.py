@@ -49,7 +49,8 @@ def read_next_file(spool: Iterator[bytes]) -> Iterator[Document]:
 
 def _to_json(text: str) -> Any:
     if isinstance(text, Conversation):
-        return {"text": text, "answers": text.answers, "plain": text.plain}
+        fields = {"answers": text.answers, "plain": text.plain, "hashes": text.hashes}
+        return {"text": text, **fields}
     if isinstance(text, TokenIds):
         mask = [] if text.in_loss is None else text.in_loss.tolist()
         return {"ids": text.ids.tolist(), "in_loss": mask}
@@ -65,4 +66,5 @@ def _from_json(value: Any) -> str:
     text = Conversation(value["text"])
     text.answers = tuple((start, stop) for start, stop in value["answers"])
     text.plain = value["plain"]
+    text.hashes = tuple(value["hashes"])
     return text

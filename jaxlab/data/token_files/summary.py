@@ -30,6 +30,9 @@ def describe_corpus(
     if tokens.meta["split"] == "files":
         yield "held out: the files of the validation split"
     left_out = tokens.meta.get("left_out", {})
+    if "copies" in left_out:
+        count = left_out["copies"]
+        yield f"not used: {count:,} documents with a validation row's text or prompt"
     if "test" in left_out:
         yield f"not used: {left_out['test']:,} documents of the test split"
     if "report" in tokens.meta:

@@ -2,8 +2,8 @@
 
 `inputs.json` in the run folder has the name and the content hash of each. The same
 content under another name is the same input. Other content under the same name gets a
-warning, and the run resumes. An input that differs in both is most likely meant for a
-new run, and is rejected.
+warning, and the run resumes, unless rows may have moved between training and held-out
+data. An input that differs in both is most likely meant for a new run, and is rejected.
 
 It also has the size of the held-out sample, which a resumed run keeps.
 """
@@ -12,11 +12,11 @@ import dataclasses
 import json
 from typing import Any, NamedTuple
 
-from jaxlab import config, storage
+from jaxlab import config, data, storage
 from jaxlab.checkpoint.layout import list_committed, may_have_snapshots
 from jaxlab.config_json import count_eval_sequences
 from jaxlab.errors import UserError
-from jaxlab.system import logs
+from jaxlab.system import logs, releases
 from jaxlab.system.files import absolute_path
 from jaxlab.training import resume
 from jaxlab.training.inputs.overrides import copy_fields
@@ -24,8 +24,8 @@ from jaxlab.training.inputs.overrides import copy_fields
 logger = logs.get_logger(__name__)
 
 INPUTS_FILE = "inputs.json"
-FORMAT = 2
-"""Format 1 lacks `eval_sequences`."""
+FORMAT = 3
+"""Format 1 lacks `eval_sequences`, and formats 1 and 2 lack `split`."""
 
 
 class Input(NamedTuple):
@@ -39,6 +39,15 @@ class Input(NamedTuple):
     """The commit or step that a base model's name resolved to."""
 
 
+class Split(NamedTuple):
+    """The identity of a corpus's split; a field is None if it is unknown."""
+
+    train_hash: str | None = None
+    eval_hash: str | None = None
+    rule: str | None = None
+    """Under equal rules, a row has the same split in any version of the corpus."""
+
+
 class Provenance(NamedTuple):
     """The inputs of a run."""
 
@@ -48,6 +57,7 @@ class Provenance(NamedTuple):
     """Whether the run began when overlong conversations were split into chunks."""
     eval_sequences: int | None = None
     """The sequences that an evaluation samples; 0: all; None: not recorded."""
+    split: Split = Split()
 
 
 def name_base(init: config.Init) -> str:
@@ -59,6 +69,12 @@ def name_base(init: config.Init) -> str:
 def name_corpus(options: config.Data) -> str:
     """Returns the name of a corpus or a mixture."""
     return " + ".join([options.corpus, *options.mix])
+
+
+def identify_split(tokens: data.Tokens) -> Split:
+    """Returns the identity of the main corpus's split."""
+    content = tokens.meta["content"]
+    return Split(content["train"], content["eval"], tokens.meta.get("split_rule"))
 
 
 def read_provenance(out: str) -> Provenance | None:
@@ -90,12 +106,13 @@ def read_provenance(out: str) -> Provenance | None:
 def _read_record(path: storage.AnyPath) -> Provenance:
     try:
         saved = json.loads(path.read_text())
-        if saved["format"] not in (1, FORMAT):
+        if saved["format"] not in (1, 2, FORMAT):
             raise ValueError(f"it has format {saved['format']}")
         base = Input(**saved["base"])
         corpus = Input(**saved["corpus"])
         sequences = saved.get("eval_sequences")
-        return Provenance(base, corpus, saved["splits_overlong"], sequences)
+        split = Split(**saved.get("split", {}))
+        return Provenance(base, corpus, saved["splits_overlong"], sequences, split)
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise UserError(
             f"cannot read {path} ({error}); delete it to resume without a check of the "
@@ -106,7 +123,8 @@ def _read_record(path: storage.AnyPath) -> Provenance:
 def write_provenance(out: str, inputs: Provenance) -> None:
     """Records a run's inputs in its folder."""
     record: dict[str, Any] = {"format": FORMAT, **inputs._asdict()}
-    record |= {"base": inputs.base._asdict(), "corpus": inputs.corpus._asdict()}
+    for name in "base", "corpus", "split":
+        record[name] = record[name]._asdict()
     text = json.dumps(record, indent=1) + "\n"
     storage.write_text(storage.as_path(out) / INPUTS_FILE, text)
 
@@ -183,7 +201,7 @@ def check_resume(run: config.Run, before: Provenance, now: Provenance) -> Proven
     """Compares the inputs of a resumed run with those so far; returns what to record.
 
     Raises:
-        UserError: the run is given another base model or corpus.
+        UserError: the run is given another base model or corpus, or another split.
     """
     has_base = bool(now.base.content_hash)  # a resume does not need one
     if has_base and _is_replaced(before.base, now.base):
@@ -197,6 +215,12 @@ def check_resume(run: config.Run, before: Provenance, now: Provenance) -> Proven
             f"--data.corpus is {now.corpus.name}; pass another --out for a new run, or "
             "--data.allow-change to resume on the new corpus"
         )
+    if _may_move_rows(run, before, now) and not run.data.allow_change:
+        raise UserError(
+            f"{before.corpus.name} or its split has changed since {run.out} began, so "
+            "rows may move between training and held-out data; undo the change, or "
+            "pass another --out for a new run, or --data.allow-change to resume anyway"
+        )
     base_changed = _has_changed(before.base, now.base)
     if has_base and base_changed:
         logger.warning(
@@ -208,11 +232,23 @@ def check_resume(run: config.Run, before: Provenance, now: Provenance) -> Proven
         change = "whose tokens have changed" if is_same else f"not {now.corpus.name}"
         logger.warning(
             f"warning: {run.out} has trained on {before.corpus.name}, {change}; the "
-            "order of the examples and the held-out data differ from here on"
+            "order of the examples, and perhaps the held-out data, differ from here on"
         )
     is_known = before.base.content_hash is not None
     base = before.base if is_known or base_changed else now.base
     return now._replace(base=base, splits_overlong=before.splits_overlong)
+
+
+def _may_move_rows(run: config.Run, before: Provenance, now: Provenance) -> bool:
+    """Returns whether a change of the corpus may move a row to the other split."""
+    if before.corpus.content_hash in (None, now.corpus.content_hash):
+        return False
+    old, new = before.split, now.split
+    if old.train_hash == new.train_hash or old.eval_hash == new.eval_hash:
+        return False  # a row that moves changes both
+    if old.rule is None and releases.is_before(run.data.release, "0.10"):
+        return new.rule is None  # with a rule, it holds out whole files by their names
+    return new.rule is None or new.rule != old.rule
 
 
 def _has_changed(before: Input, now: Input) -> bool:

@@ -212,7 +212,9 @@ def _load_inputs(
     base = provenance.Input(names[0], base_hash, run.init.revision)
     corpus = provenance.Input(names[1], tokens.content_hash)
     sequences = provenance.pin_eval_sequences(run, before)
-    return run, tokens, provenance.Provenance(base, corpus, eval_sequences=sequences)
+    split = provenance.identify_split(tokens)
+    inputs = provenance.Provenance(base, corpus, eval_sequences=sequences, split=split)
+    return run, tokens, inputs
 
 
 def _derive_steps(
