@@ -15,7 +15,8 @@ trains small adapters and freezes the weights, which then take 2 bytes a paramet
 a CPU), or 1 with --frozen-dtype int8.
 
 Unless flags set them, the layers are scanned, a CPU computes in float32, LoRA has a
-learning rate of 3e-4, and the warmup is shorter in short runs.
+learning rate of 3e-4, the warmup is shorter in short runs, and a sequence holds the
+longest conversation, or 512 tokens of plain text.
 
 docs/huggingface.md shows how to save the result for transformers.
 """
@@ -46,7 +47,7 @@ def config() -> Run:
         out="runs/finetune_hf",
         steps=500,
         batch_size=8,
-        seq_len=512,
+        seq_len=auto(512),
         model=GPT(dtype=auto("bfloat16"), remat=auto("dots")),
         data=Data(corpus="stdlib", tokenizer="init", isolate_documents=True),
         optimizer=AdamW(lr=2e-5, b2=0.99, weight_decay=0.0, warmup=20, end_factor=0.0),

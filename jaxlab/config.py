@@ -132,14 +132,15 @@ class Data:
     """PART=COLUMN pairs for records whose columns have unusual names, such as
     prompt=query response=reply; the parts are messages, prompt, response, input,
     system, history, reasoning, tools, role and content"""
-    overlong: Literal["truncate", "drop", "split"] = "truncate"
+    overlong: Literal["auto", "truncate", "drop", "split"] = "auto"
     """a conversation longer than the sequence length: truncate it at a turn, drop it,
-    or split it into independent chunks, as runs of jaxlab 0.2 do when they resume"""
+    or split it into independent chunks; auto: truncate it, but refuse to lose over 5%
+    of the tokens in the loss"""
     mix: tuple[str, ...] = ()
     """further corpora, each as CORPUS=FRACTION of the training sequences, such as
     code=0.2; data.corpus gets the rest"""
     allow_change: bool = False
-    """resume on another corpus than the run has trained on so far"""
+    """resume on another corpus than the run has trained on so far, or another split"""
     order_version: Literal[1, 2] = field(default=2, kw_only=True)
     """1: neighbors in the file share a sequence, and the JSON records of one line share
     a split; set when runs of jaxlab 0.7 and earlier resume"""
@@ -338,8 +339,9 @@ class Run(AutoFields):
     """random seed of the initialization, the data order and the samples"""
     batch_size: int = 16
     """global batch size, in sequences"""
-    seq_len: int = 256
-    """sequence length, in tokens"""
+    seq_len: int = auto_field(256)
+    """sequence length, in tokens; unless you or the config set it, a fine-tune takes
+    that of its longest conversation, up to the model's context"""
     grad_accum_steps: int = auto_field(1)
     """gradient accumulation steps (micro-batches per optimizer step); unless you set
     it, it grows until the step fits the accelerator"""

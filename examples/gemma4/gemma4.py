@@ -9,7 +9,7 @@ from flax import nnx
 from tunix.models.gemma4 import model as gemma
 from tunix.models.gemma4.params_safetensors import create_model_from_safe_tensors
 
-from jaxlab.config import AdamW, Data, Init, LoRA, Run, Sample
+from jaxlab.config import AdamW, Data, Init, LoRA, Run, Sample, auto
 from jaxlab.core import Model
 
 
@@ -76,6 +76,6 @@ def config():
         lora=LoRA(rank=16, target_modules="/(attn|mlp)/"),
         optimizer=AdamW(lr=3e-4, warmup=0, weight_decay=0.0),
         batch_size=8,
-        seq_len=512,
+        seq_len=auto(512),
         sample=Sample(tokens=30),
     )

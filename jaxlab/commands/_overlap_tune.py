@@ -160,13 +160,14 @@ def tune_program(program: "Program", modes: list[str], seconds: float) -> "Tunin
 def build_baseline(run: config.Run) -> "Program":
     """Builds the program that `jaxlab train` runs if nothing has been tuned."""
     from jaxlab.training.fit.job import build_fitted_program
-    from jaxlab.training.inputs import load_tokens, resolve_init
+    from jaxlab.training.inputs import load_tokens, resolve_init, resolve_seq_len
     from jaxlab.training.program import make_job_mesh
 
     parallel = dataclasses.replace(run.parallel, overlap="off")
     run = resolve_init(dataclasses.replace(run, parallel=parallel))
     # The corpus may determine the vocabulary.
     tokens = load_tokens(run.data, run.data.corpus)
+    run = resolve_seq_len(run, tokens)
     return build_fitted_program(run, tokens, make_job_mesh(run))
 
 

@@ -20,18 +20,21 @@ gets the next free one. Empty documents are skipped.
 
 from __future__ import annotations
 
+import contextlib
 import gzip
 import hashlib
 import os
 import platform
+import posixpath
 import re
 import sysconfig
 from collections.abc import Callable, Sequence, Set
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 
 from jaxlab.data import hf_datasets, walk
 from jaxlab.data import manifest as reasons
-from jaxlab.data.documents import CorpusFile
+from jaxlab.data.chat import Conversation
+from jaxlab.data.documents import CorpusFile, has_loss_mask
 from jaxlab.data.documents import Document as Document
 from jaxlab.data.documents import ReadOptions as ReadOptions
 from jaxlab.data.documents import read_file as read_file
@@ -66,6 +69,17 @@ METADATA_FILES = ("dataset_info.json", "dataset_dict.json", "state.json")
 
 TABLE_SUFFIXES = (".json", ".csv", ".tsv")
 """A folder may also have files with these suffixes for other purposes."""
+
+RUN_MARKERS = (
+    ("versions.json", "lock"),
+    ("versions.json", "checkpoints"),
+    ("lock", "monitor"),  # while the run starts
+    ("lock", "health"),
+)
+"""A folder that has one of these pairs of entries is the folder of a run."""
+
+_SCRIPT_BYTES = 2**16
+"""Text up to this size accompanies a data set, however few its conversations are."""
 
 READER_VERSION = 6
 """Stored with token files; raising it has cached conversations tokenized again."""
@@ -124,6 +138,8 @@ def select_text(manifest: Manifest, release: str) -> Manifest:
     Raises:
         UserError: a subfolder is unreadable, or no file is left.
     """
+    if manifest.kind in ("folder", "glob") and not releases.is_before(release, "0.10"):
+        manifest = _skip_runs(manifest)
     if manifest.kind in ("folder", "hub"):
         # A clone often has links to files that are yet to be built.
         _check_readable([entry for entry in manifest.entries if entry.is_folder])
@@ -138,6 +154,74 @@ def select_text(manifest: Manifest, release: str) -> Manifest:
         is_whole = manifest.kind == "folder"
         kept = set(hf_datasets.select_files(manifest.root, files, is_whole))
     return manifest.skip(lambda x: "" if x.path in kept else reasons.OUTSIDE_DATASET)
+
+
+def _skip_runs(manifest: Manifest) -> Manifest:
+    """Skips the files in the folders of runs, which grow while they train."""
+    names = {entry.name for entry in manifest.entries}
+    ancestors = {
+        folder: {str(x) for x in PurePosixPath(folder, "file").parents}
+        for folder in {posixpath.dirname(entry.name) for entry in manifest.used}
+    }
+    folders = set().union(*ancestors.values())
+
+    def exists(folder: str, child: str) -> bool:
+        name = str(PurePosixPath(folder, child))
+        if manifest.kind == "folder":
+            return name in names or name in folders
+        # A glob lists only its matches, and may name files of a run on purpose.
+        return folder != "." and (manifest.root / name).exists()
+
+    runs = {
+        folder
+        for folder in folders
+        if any(exists(folder, a) and exists(folder, b) for a, b in RUN_MARKERS)
+    }
+
+    def find_reason(entry: Entry) -> str:
+        is_in_run = runs & ancestors[posixpath.dirname(entry.name)]
+        return reasons.RUN_FOLDER if is_in_run else ""
+
+    return manifest.skip(find_reason)
+
+
+def select_conversations(manifest: Manifest, options: ReadOptions) -> Manifest:
+    """Skips the README, scripts and other plain text of a folder of conversations.
+
+    Of a glob's matches, only READMEs are skipped. A few records in a corpus of text,
+    such as the fixtures of a repository, do not make it one of conversations.
+
+    Raises:
+        UserError: the folder has more plain text than conversations.
+    """
+    records = {x for x in manifest.used if format_suffix(x.path) in RECORD_SUFFIXES}
+    texts = set(manifest.used) - records
+    readmes = {x for x in texts if x.path.name.lower().startswith("readme")}
+    skipped = texts if manifest.kind == "folder" else readmes
+    record_bytes = sum(x.size for x in records)
+    text_bytes = sum(x.size for x in skipped - readmes)
+    if not skipped or text_bytes > max(100 * record_bytes, _SCRIPT_BYTES):
+        return manifest
+    largest = sorted(records, key=lambda x: (-x.size, x.name))[:4]
+    chats = next((x for x in largest if _has_conversations(x, options)), None)
+    if chats is None:
+        return manifest
+    if text_bytes > max(record_bytes, _SCRIPT_BYTES):
+        raise UserError(
+            f"{manifest.corpus} has conversations, in {chats.name}, but more plain text"
+            f" ({text_bytes:,} bytes): name the files to train on with a glob, such as"
+            f" '{manifest.root / '**' / f'*{chats.path.suffix}'}'"
+        )
+    return manifest.skip(lambda x: reasons.NO_CONVERSATIONS if x in skipped else "")
+
+
+def _has_conversations(entry: Entry, options: ReadOptions) -> bool:
+    """Returns whether a file's first document is one; tokenizing reports any error."""
+    options = options._replace(render=lambda messages: Conversation("any"))
+    with contextlib.suppress(UserError):
+        for document in read_file(CorpusFile(entry.path, entry.name), options):
+            return has_loss_mask(document.text)
+    return False
 
 
 def _check_name(file: AnyPath, is_earlier_release: bool) -> str:

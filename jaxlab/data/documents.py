@@ -95,6 +95,13 @@ def read_file(
         report.skipped_files.append(f"left out: {error}")
 
 
+def has_loss_mask(text: str) -> bool:
+    """Returns whether only a part of a document is in the loss."""
+    if isinstance(text, id_columns.TokenIds):
+        return text.in_loss is not None
+    return isinstance(text, Conversation)
+
+
 def hash_content(text: str) -> RowHash:
     """Returns the hashes of a document's prompt and of its whole record."""
     if isinstance(text, Conversation):

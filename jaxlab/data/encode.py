@@ -18,7 +18,7 @@ from typing import Any, BinaryIO, NamedTuple
 import numpy as np
 
 from jaxlab.data.chat import Conversation
-from jaxlab.data.corpora import Document
+from jaxlab.data.documents import Document, has_loss_mask
 from jaxlab.data.id_columns import TokenIds
 from jaxlab.data.report import DOCUMENT_START, IN_LOSS
 from jaxlab.data.tokenizer import ChatText, Tokenizer, bos_ids, train_bpe
@@ -203,13 +203,6 @@ class _TokenWriter:
             self.flags_digest.update(flags)
         self.digest.update(ids.data)
         self.tokens += ids.size
-
-
-def has_loss_mask(text: str) -> bool:
-    """Returns whether only a part of a document is in the loss."""
-    if isinstance(text, TokenIds):
-        return text.in_loss is not None
-    return isinstance(text, Conversation)
 
 
 def _check_ids(

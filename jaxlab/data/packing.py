@@ -17,13 +17,13 @@ import numpy as np
 from jaxlab.data.encode import DOCUMENT_START, IN_LOSS
 from jaxlab.data.sharded_array import ShardedArray, TokenArray
 
-Overlong = Literal["truncate", "drop", "split"]
+Overlong = Literal["auto", "truncate", "drop", "split"]
 """The treatment of a conversation that is longer than a sequence.
 
 "truncate" keeps it up to the end of the last response that fits, and drops it if none
 does. "split" makes chunks that do not attend to each other, so a response may lose its
 prompt; it alone keeps conversations with nothing in the loss. Plain text is always
-split.
+split. "auto" truncates too, but the trainer refuses it if much is lost.
 """
 
 _SCAN_SIZE = 2**24  # flags scanned at a time
@@ -117,8 +117,8 @@ def _fit_documents(
         spans: the result of `find_spans`.
         sizes: each document's number of tokens.
         length: the sequence length.
-        overlong: "truncate" keeps the responses that fit into a sequence; with any
-            other value, a conversation that does not fit is dropped.
+        overlong: "drop" drops a conversation that does not fit into a sequence; any
+            other value keeps the responses that do.
 
     Returns:
         The number of tokens to keep of each document, which is 0 if it is dropped, and
@@ -132,7 +132,7 @@ def _fit_documents(
     is_plain = before_run[last] - before_run[first] == sizes
     is_overlong = (sizes - 1 > length) & ~is_plain
     fitting = np.searchsorted(loss_stops, starts + length + 1, "right")
-    end = np.where(is_overlong, fitting if overlong == "truncate" else first, last)
+    end = np.where(is_overlong, first if overlong == "drop" else fitting, last)
     kept = np.where(is_overlong, np.append(0, loss_stops)[end] - starts, sizes)
 
     not_a_target = np.isin(starts, loss_starts)  # a document's first token
@@ -144,6 +144,24 @@ def _fit_documents(
         int((targets == 0).sum()),
         int((targets - kept_targets).sum()),
     )
+
+
+def measure_longest_conversation(flags: TokenArray | None) -> int:
+    """Returns the positions that the longest conversation needs; 0 for plain text."""
+    if flags is None or not len(flags):
+        return 0
+    starts = find_spans(flags).document_starts
+    sizes = np.diff(starts, append=len(flags))
+    has_prompt = flags[starts] & IN_LOSS == 0  # else it is plain text, which is split
+    return int(sizes[has_prompt].max(initial=1)) - 1
+
+
+def measure_lost_fraction(flags: TokenArray, length: int) -> float:
+    """Returns the fraction of the tokens in the loss that truncation removes."""
+    spans = find_spans(flags)
+    sizes = np.diff(spans.document_starts, append=len(flags))
+    *_, lost = _fit_documents(spans, sizes, length, "truncate")[1]
+    return lost / max(int((spans.loss_stops - spans.loss_starts).sum()), 1)
 
 
 def token_offsets(

@@ -7,12 +7,9 @@ sequences. Only a run's own held-out split is scored with the run's settings.
 import dataclasses
 import math
 
-import numpy as np
-
 from jaxlab import config, data
 from jaxlab.data.corpora import BUILTIN_CORPORA
-from jaxlab.data.encode import IN_LOSS
-from jaxlab.data.packing import find_spans, pack
+from jaxlab.data.packing import measure_longest_conversation, pack
 from jaxlab.system import logs, releases
 from jaxlab.training import trained
 from jaxlab.training.trained import TrainedModel
@@ -69,7 +66,7 @@ def choose_sequences(
     if seq_len is None and (run.evaluate.version == 1 or not _is_exportable(model)):
         options = run.data  # an earlier release's run scores as it did
         length = run.seq_len
-    longest = _measure_longest_conversation(tokens)
+    longest = measure_longest_conversation(tokens.flags("eval"))
     if longest > length:
         length = max(length, min(2 ** math.ceil(math.log2(longest)), context))
     run = dataclasses.replace(run, seq_len=seq_len or length, data=options)
@@ -79,17 +76,6 @@ def choose_sequences(
 def _is_exportable(model: TrainedModel) -> bool:
     """Returns whether it is the built-in model; another may need its own length."""
     return isinstance(model.model, config.GPT)
-
-
-def _measure_longest_conversation(tokens: data.Tokens) -> int:
-    """Returns the positions that the longest conversation needs; 0 for plain text."""
-    flags = tokens.flags("eval")
-    if flags is None or not len(flags):
-        return 0
-    starts = find_spans(flags).document_starts
-    sizes = np.diff(starts, append=len(flags))
-    has_prompt = flags[starts] & IN_LOSS == 0  # else it is plain text, which is split
-    return int(sizes[has_prompt].max(initial=1)) - 1
 
 
 def score_corpus(

@@ -106,6 +106,12 @@ class PretrainedLoader:
 
         return peft_import.load_adapter(self.adapter or "", model, self.locate())
 
+    def read_context(self) -> int:
+        """Returns the checkpoint's maximum sequence length; 0 if it is unknown."""
+        from jaxlab.models.hf import base_model
+
+        return base_model.inspect_model(self.locate()).context
+
     def read_stop_ids(self, out: str) -> list[int]:
         """Returns the stop tokens of the base model of the run in the folder `out`."""
         if self.path is None:

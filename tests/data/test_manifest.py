@@ -4,6 +4,7 @@ import json
 import os
 import random
 import re
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -267,3 +268,67 @@ def test_the_manual_lists_the_suffixes():
     assert read_suffixes("docs/reference/data.md") == corpora.TEXT_SUFFIXES
     earlier = corpora.TEXT_SUFFIXES - corpora.SUFFIXES_SINCE_0_9
     assert read_suffixes("docs/upgrading.md") == earlier
+
+
+def write_dataset(folder="set", rows=30):
+    pairs = ({"prompt": f"Order {n}?", "completion": "Sent."} for n in range(rows))
+    write(f"{folder}/data/train.jsonl", "\n".join(map(json.dumps, pairs)))
+    write(f"{folder}/README.md", "# Card\n" * 20_000)
+    for name in "build.py", "LICENSE.txt", "requirements-dev.txt", "docs/usage.md":
+        write(f"{folder}/{name}", f"Not data: {name}\n" * 100)
+
+
+def read_text(corpus, **options):
+    tokens = data.load(corpus, **options)
+    return tokens.tokenizer.decode([*tokens.train, *tokens.eval])
+
+
+def test_a_data_sets_readme_and_scripts_are_not_conversations():
+    write_dataset()
+    assert read_text("set") == read_text("set/data/train.jsonl")
+    assert (
+        "5 files (149,600 bytes), text beside conversations: README" in load("set")[1]
+    )
+    assert "# Card" in read_text("set", release="0.9")
+    shutil.copy("set/data/train.jsonl", "set")
+    matched = read_text("set/*.*")  # a glob names its scripts on purpose
+    assert "build.py" in matched and "# Card" not in matched
+
+
+def test_text_records_keep_the_text_beside_them():
+    write_dataset()
+    write("set/data/train.jsonl", '{"text": "A row"}')
+    assert "build.py" in read_text("set")
+
+
+def test_more_text_than_conversations_is_refused_unless_they_are_incidental():
+    write_dataset()
+    write("set/book.txt", "x" * 100_000)
+    with pytest.raises(UserError, match=r"more plain text .* 'set/\*\*/\*.jsonl'"):
+        data.load("set")
+    write_dataset(rows=2)
+    assert "build.py" in read_text("set")
+
+
+@pytest.mark.parametrize("corpus", [".", "**/*.txt"])
+@pytest.mark.parametrize(
+    "files",
+    [
+        ("lock", "versions.json", "config.json"),
+        ("versions.json", "checkpoints/5/state.json"),
+        ("lock", "monitor/rank0.jsonl"),
+        ("lock", "health/events.jsonl"),
+    ],
+)
+def test_a_runs_folder_is_no_part_of_a_corpus(corpus, files):
+    write("notes/a.txt", "A note")
+    write("notes/docs/b.txt", "Another")
+    write("notes/docs/versions.json", "[]")  # as a web site has
+    os.chdir("notes")
+    before = data.load(corpus)
+    for name in *files, "logs/rank0.txt":
+        write(f"runs/gpt/{name}", '{"text": "A log"}')
+    after = data.load(corpus)
+    assert after.meta["location"] == before.meta["location"]
+    assert any("in the folder of a run" in line for line in after.meta["manifest"])
+    assert "A log" in read_text("runs/gpt/logs/*.txt")

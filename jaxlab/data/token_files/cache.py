@@ -130,12 +130,20 @@ class CacheEntry:
     ):
         self.tokenizer = resolved = resolve_tokenizer(tokenizer)
         self._columns = tuple(columns)
+        is_earlier = releases.is_before(release, "0.10")
+        if not is_earlier:
+            options = corpora.ReadOptions(text_field, encoding, None, self._columns)
+            manifest = corpora.select_conversations(manifest, options)
+            validation = validation and corpora.select_conversations(
+                validation, options
+            )
+            main = main and corpora.select_conversations(main, options)
         self._manifests = {"files": manifest}
         if validation is not None and validation.corpus != manifest.corpus:
             self._manifests["validation files"] = validation
         files = corpora.list_files(manifest, validation)
         splits = [file.split for file in files]
-        by_name = split_by_line or releases.is_before(release, "0.10")
+        by_name = split_by_line or is_earlier
         reserved = [] if by_name or main is None else corpora.list_reserved(main)
         # A built-in corpus keeps one held-out split, on which all models are compared.
         by_name |= manifest.kind == "built-in" and not (validation or reserved)

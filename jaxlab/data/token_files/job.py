@@ -27,7 +27,7 @@ from jaxlab import storage
 from jaxlab.data import corpora, encode, splits
 from jaxlab.data.chat import Conversation, get_chat_template, make_renderer
 from jaxlab.data.corpora import CorpusFile, Document
-from jaxlab.data.documents import hash_content
+from jaxlab.data.documents import has_loss_mask, hash_content
 from jaxlab.data.id_columns import TokenIds
 from jaxlab.data.readers import RECORD_SUFFIXES, format_suffix
 from jaxlab.data.report import Report
@@ -326,7 +326,7 @@ def _scan_part(job: _Job, number: int) -> dict[str, Any]:
             for document in read_file(index, file, output):
                 counts[file.split or "train"] += 1
                 counts["characters"] += len(document.text)
-                counts["conversations"] += is_used and encode.has_loss_mask(document[1])
+                counts["conversations"] += is_used and has_loss_mask(document.text)
                 counts["tokenized"] += is_used and isinstance(document.text, TokenIds)
                 if file.split in (None, "train"):
                     record_hash(document, "usual" if is_usual else "other")

@@ -1,5 +1,5 @@
 """A run's base model and tokens: resolving them, and recording which they were."""
 
-from jaxlab.training.inputs.resolve import load_tokens, resolve_init
+from jaxlab.training.inputs.resolve import load_tokens, resolve_init, resolve_seq_len
 
-__all__ = ["load_tokens", "resolve_init"]
+__all__ = ["load_tokens", "resolve_init", "resolve_seq_len"]

@@ -134,7 +134,7 @@ def pin_inputs(run: config.Run, before: Provenance | None) -> config.Run:
 
     `before` has the inputs that the run folder has recorded, or is None for a new run.
     If the base model has the same name, the run keeps its recorded revision and any
-    adapter. A run that began by splitting overlong conversations keeps splitting them.
+    adapter. A run that began before 0.10 keeps its treatment of long conversations.
     """
     if before is None:
         return run
@@ -145,10 +145,14 @@ def pin_inputs(run: config.Run, before: Provenance | None) -> config.Run:
     elif is_same_base and before.base.revision:
         init = dataclasses.replace(run.init, revision=before.base.revision)
         run = dataclasses.replace(run, init=init)
-    if before.splits_overlong and run.data.overlong == "truncate":
-        options = dataclasses.replace(run.data, overlong="split")
-        run = dataclasses.replace(run, data=options)
-    return run
+    overlong = run.data.overlong
+    if before.splits_overlong and overlong in ("auto", "truncate"):
+        overlong = "split"
+    elif overlong == "auto" and releases.is_before(run.data.release, "0.10"):
+        overlong = "truncate"
+    return dataclasses.replace(
+        run, data=dataclasses.replace(run.data, overlong=overlong)
+    )
 
 
 def _pin_adapter(run: config.Run, previous: config.Run) -> config.Run:

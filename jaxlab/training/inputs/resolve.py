@@ -1,19 +1,26 @@
-"""Resolves a run's inputs: its base model and its tokens."""
+"""Resolves a run's inputs: its base model, its tokens and its sequence length."""
 
 import dataclasses
+import math
 from collections.abc import Callable
 
 from jaxlab import config, data, storage
 from jaxlab.core.model import SupportsPretrained, implements
-from jaxlab.data import hub
+from jaxlab.data import hub, packing
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.system import logs
+from jaxlab.system.auto import is_auto
 from jaxlab.system.coordination import get_process_position
 from jaxlab.training import resume, saved_run
 from jaxlab.training.inputs import adapters
 from jaxlab.training.inputs.overrides import apply_overrides
 
 logger = logs.get_logger(__name__)
+
+LENGTH_MULTIPLE = 128
+"""A chosen sequence length is a multiple of this, as attention kernels prefer."""
+MAX_LOST_FRACTION = 0.05
+"""The share of the tokens in the loss that a run may lose without being told to."""
 
 
 def resolve_init(run: config.Run) -> config.Run:
@@ -164,3 +171,64 @@ def load_tokens(
         split_by_line=options.order_version == 1,
         release=options.release,
     )
+
+
+def resolve_seq_len(run: config.Run, tokens: data.Tokens) -> config.Run:
+    """Gives a fine-tune the length of its conversations, unless `seq_len` is set.
+
+    A run that resumes keeps its length.
+
+    Raises:
+        UserError: the length loses many responses, and `data.overlong` is "auto".
+    """
+    corpora = {run.data.corpus: tokens} | {x.name: x.tokens for x in tokens.mix}
+    longest = [_measure_longest_conversation(x) for x in corpora.values()]
+    if is_auto(run, "seq_len") and run.init.path is not None:
+        if (stored := resume.read_resumed_json(run)) is not None:
+            length = stored["length"]
+        else:
+            length = max(_round_up(size) or run.seq_len for size in longest)
+            length = min(length, _read_context(run.init) or run.seq_len)
+        run = dataclasses.replace(run, seq_len=int(length))
+    if run.data.overlong == "auto" and 0 < run.seq_len < max(longest):
+        for name, corpus in corpora.items():
+            _check_lost_tokens(run, name, corpus, max(longest))
+    return run
+
+
+def _check_lost_tokens(
+    run: config.Run, name: str, corpus: data.Tokens, longest: int
+) -> None:
+    flags = corpus.flags("train")
+    lost = 0 if flags is None else packing.measure_lost_fraction(flags, run.seq_len)
+    if lost <= MAX_LOST_FRACTION:
+        return
+    length = _round_up(longest)
+    context = _read_context(run.init) if run.init.path else 0
+    caveat = ""
+    if longest <= context:
+        length = min(length, context)
+    elif context:
+        caveat = f" but exceeds the model's context of {context}"
+    raise UserError(
+        f"a sequence length of {run.seq_len} loses {lost:.1%} of the response tokens "
+        f"of {name}; pass --seq-len {length}, which fits every conversation{caveat}, "
+        "or --data.overlong truncate, drop or split"
+    )
+
+
+def _measure_longest_conversation(tokens: data.Tokens) -> int:
+    flags = tokens.flags("train"), tokens.flags("eval")
+    return max(map(packing.measure_longest_conversation, flags))
+
+
+def _round_up(length: int) -> int:
+    return math.ceil(length / LENGTH_MULTIPLE) * LENGTH_MULTIPLE
+
+
+def _read_context(init: config.Init) -> int:
+    """Returns the longest sequence that the base model supports; 0 if it is unknown."""
+    if not saved_run.is_run(init.path):
+        return init.read_context()
+    base = saved_run.load_config(saved_run.to_folder(init.path or ""))
+    return max(init.read_context(), base.seq_len)

@@ -33,6 +33,7 @@ from jaxlab.training.fit.job import build_fitted_program
 from jaxlab.training.fit.search import suggest_remedies
 from jaxlab.training.inputs import checks, load_tokens, provenance, resolve_init
 from jaxlab.training.inputs.held_out import describe_few_rows
+from jaxlab.training.inputs.resolve import resolve_seq_len
 from jaxlab.training.inputs.trainable_tokens import choose_trainable_tokens
 from jaxlab.training.loop import evaluator, hosts, snapshot_schedule
 from jaxlab.training.loop.checkpointer import Checkpointer
@@ -201,6 +202,7 @@ def _load_inputs(
     run = resolve_init(provenance.pin_inputs(run, before))
     before_bpe = partial(compiler.guess_program, run)
     tokens = load_tokens(run.data, run.data.corpus, before_bpe)
+    run = resolve_seq_len(run, tokens)
     run = choose_trainable_tokens(run, tokens, resumes=before is not None)
     base_hash = saved_run.fingerprint_init(run.init)
     hashes = {
