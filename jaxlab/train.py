@@ -22,7 +22,7 @@ from jaxlab.system import logs
 from jaxlab.training.loop.pending_evaluation import record_pending, take_pending
 from jaxlab.training.loop.progress import ignore_write_errors
 from jaxlab.training.loop.setup import Loop, open_job, open_loop, restore_or_init
-from jaxlab.training.signals import raise_if_restart_needed, should_stop
+from jaxlab.training.signals import Stopped, should_stop
 
 __all__ = ["Callback", "train"]
 
@@ -41,7 +41,8 @@ def train(
 ) -> State:
     """Trains a language model for `run.steps` or `run.epochs`, resuming if it can.
 
-    SIGTERM or SIGINT stops it after the current step, with a checkpoint.
+    SIGTERM or SIGINT stops it after the current step, with a checkpoint. It returns
+    only if the run is finished.
 
     Args:
         run: the config.
@@ -54,8 +55,8 @@ def train(
 
     Raises:
         UserError: an invalid config, corpus, run folder or checkpoint, or a non-finite
-            loss; or SIGTERM under a scheduler that restarts only failed processes, such
-            as Kubernetes. Nothing that was saved is lost.
+            loss; or a signal has stopped the run, and `exit_code` is 128 plus its
+            number. Nothing that was saved is lost.
 
     Examples:
         >>> from pathlib import Path
@@ -96,12 +97,17 @@ def train(
             # If this evaluation has killed the last attempt, the run does without it.
             elif not start and not owes_evaluation and _evaluates_base(run):
                 _evaluate_base(loop, run, state)
-            return _run_steps(loop, run, state, start, callback)
+            step, state = _run_steps(loop, run, state, start, callback)
+    # This comes last, so that the job closes as after its last step, and not as failed.
+    if step < run.steps:
+        raise Stopped(loop.stop_signals, f"step {step}")
+    return state
 
 
 def _run_steps(
     loop: Loop, run: config.Run, state: State, start: int, callback: Callback | None
-) -> State:
+) -> tuple[int, State]:
+    """Trains until the last step or a stop signal; returns that step and its state."""
     step = start
     while step < run.steps:
         previous = step
@@ -134,12 +140,9 @@ def _run_steps(
             loop.metrics.flush(state)
             loop.checkpointer.snapshot(step, state)
 
-        if preempted and not done:
-            cause = " ".join(loop.stop_signals) or "another process"
-            logger.info(f"stopped by {cause} after step {step}; rerun to resume")
-            raise_if_restart_needed(loop.stop_signals)
+        if preempted:
             break
-    return state
+    return step, state
 
 
 def _evaluate(loop: Loop, step: int, state: State, saves: bool = False) -> None:

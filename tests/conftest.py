@@ -49,14 +49,8 @@ if jax.__version_info__ <= (0, 10, 2):
     os.environ["XLA_FLAGS"] += " --xla_cpu_use_fusion_emitters=false"
 # Idle BLAS and OpenMP threads spin, in each of hundreds of subprocesses.
 os.environ["OPENBLAS_NUM_THREADS"] = os.environ["OMP_NUM_THREADS"] = "1"
-# A preempted run's exit code depends on the scheduler, and CI may run under one.
-for name in (
-    "AWS_BATCH_JOB_ID",
-    "BATCH_TASK_INDEX",
-    "CLOUD_RUN_JOB",
-    "JOB_COMPLETION_INDEX",
-    "KUBERNETES_SERVICE_HOST",
-):
+# CI may run in a pod, which is no job of several processes.
+for name in "JOB_COMPLETION_INDEX", "KUBERNETES_SERVICE_HOST":
     os.environ.pop(name, None)
 # Cache every compiled program, however small.
 os.environ["JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS"] = "0"

@@ -24,7 +24,6 @@ from jaxlab.config import Checkpoint, MeshShape
 from jaxlab.core import step as core_step
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.health.detectors.step_times.step_log import read_times
-from jaxlab.health.protocol import STATUS_FILE_ENV
 from jaxlab.health.worker import Monitor
 from jaxlab.strategies import base
 from jaxlab.system import logs
@@ -279,34 +278,30 @@ def test_resumed_run_is_bit_equal(reference, tmp_path, first, number):
         if line.startswith(f"step {first}/") and "tokens/s" in line:
             os.kill(os.getpid(), number)
 
-    stopped = train(run, interrupt)
-    assert first <= int(stopped.step) < 6
-    assert any(f"stopped by {number.name}" in line for line in lines)
+    with pytest.raises(UserError, match=f"stopped by {number.name} after") as caught:
+        train(run, interrupt)
+    assert caught.value.exit_code == 128 + number
+    step = trained.load_trained(run.out).step
+    assert first <= step < 6 and f"after step {step};" in str(caught.value)
     resumed = train(run, lines.append)
-    assert any(f"restored from step {int(stopped.step)}" in line for line in lines)
+    assert any(f"restored from step {step}" in line for line in lines)
     equal(jax.device_get(resumed), state)
     assert losses(run.out) == losses(reference[0].out)
 
 
-@pytest.mark.parametrize(
-    ("variables", "code"),
-    [
-        ({}, 0),
-        ({"KUBERNETES_SERVICE_HOST": "127.0.0.1"}, 143),
-        ({"AWS_BATCH_JOB_ID": "a"}, 143),
-        ({"KUBERNETES_SERVICE_HOST": "127.0.0.1", "SLURM_JOB_ID": "1"}, 0),
-        ({"JOB_COMPLETION_INDEX": "0", STATUS_FILE_ENV: "status"}, 0),
-        ({"JOB_COMPLETION_INDEX": "0", signals.EXIT_CODE_ENV: "0"}, 0),
-        ({signals.EXIT_CODE_ENV: "75"}, 75),
-    ],
-)
-def test_exit_code_of_a_preempted_run_depends_on_the_scheduler(variables, code):
-    assert signals.choose_preempted_exit_code(variables) == code
+def test_exit_code_of_a_stopped_run_can_be_anything_but_0(monkeypatch):
+    assert signals.Stopped(["SIGHUP"], "step 1").exit_code == 129
+    assert signals.Stopped([], "step 1").exit_code == 143  # JAX has taken the signal
+    monkeypatch.setenv(signals.EXIT_CODE_ENV, "75")
+    assert signals.Stopped(["SIGTERM"], "step 1").exit_code == 75
+    for code in "0", "256", "x":
+        monkeypatch.setenv(signals.EXIT_CODE_ENV, code)
+        with pytest.raises(UserError, match="must be 1 to 255"):
+            signals.read_exit_code()
 
 
 @pytest.mark.slow
-def test_preempted_batch_job_fails_until_its_last_step(finished, monkeypatch):
-    monkeypatch.setenv("AWS_BATCH_JOB_ID", "a")
+def test_preempted_run_fails_until_its_last_step(finished):
     for step in 4, 6:
         shutil.rmtree(f"{finished.out}/checkpoints/{step}")
 
@@ -314,7 +309,7 @@ def test_preempted_batch_job_fails_until_its_last_step(finished, monkeypatch):
         if step in (3, 5):  # takes effect after the next one
             signal.raise_signal(signal.SIGTERM)
 
-    with pytest.raises(UserError, match="preempted") as caught:
+    with pytest.raises(UserError, match="stopped by SIGTERM after step 4") as caught:
         train(finished, quiet, preempt)
     assert caught.value.exit_code == 143
     assert Path(finished.out, "checkpoints/4").is_dir()
@@ -423,8 +418,8 @@ def test_signalled_run_resumes_to_the_same_weights(tmp_path, uninterrupted_run, 
     if number == signal.SIGKILL:
         assert code == -signal.SIGKILL
     else:
-        assert code == 0, error
-        assert f"stopped by {number.name}" in output and error == ""
+        assert code == 128 + number, error
+        assert f"stopped by {number.name}" in error and error.count("\n") == 1
     code, output, error = finish(launch(run))
     assert code == 0, error
     assert "restored from step" in output
@@ -461,7 +456,8 @@ def test_stopping_run_reports_saving_until_the_checkpoint_is_on_disk(
         "jaxlab.training.loop.setup.monitor",
         lambda logdir: contextlib.nullcontext(Watched()),
     )
-    assert int(train(run, quiet).step) == 3
+    with pytest.raises(UserError, match="after step 3;"):
+        train(run, quiet)
     assert on_disk[-1] == ("checkpoint", True)
 
 
@@ -475,8 +471,8 @@ def test_a_signal_to_one_of_two_processes_stops_and_saves_both(tmp_path):
     wait_for_step(run, 20)
     pair[1].send_signal(signal.SIGTERM)
     results = [finish(p) for p in pair]
-    assert [code for code, *_ in results] == [0, 0], results
-    assert "stopped by" in results[0][1]
+    assert [code for code, *_ in results] == [143, 143], results
+    assert "stopped by SIGTERM" in results[0][2]
     assert 20 <= trained.load_trained(run.out, PAIR_FILE).step < 100_000
 
 

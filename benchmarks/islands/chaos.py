@@ -121,7 +121,7 @@ class Group:
     def running(self) -> list[str]:
         """Returns the islands that still run; raises `UserError` if one failed."""
         for name, process in self.processes.items():
-            if process.poll():
+            if process.poll() not in (None, 0, 128 + signal.SIGTERM):  # see `add`
                 log_tail = (self.folder / f"{name}.log").read_text()[-500:]
                 raise UserError(f"{name} exited with {process.returncode}: {log_tail}")
         return [name for name, x in self.processes.items() if x.returncode is None]

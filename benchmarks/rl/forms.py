@@ -46,7 +46,7 @@ from benchmarks.rl.support.evaluation import (
 from benchmarks.rl.support.form_env import DEPTHS, FormEnv, make_form
 from jaxlab.cli import run_main
 from jaxlab.config import AdamW, Checkpoint, to_json
-from jaxlab.errors import ConfigError, UserError
+from jaxlab.errors import ConfigError
 from jaxlab.rl.config import Cloning, Curation, Envs, Objective, RLRun, Rollout
 from jaxlab.rl.seeds import FIRST_EVAL_SEED
 from jaxlab.system.flags import parse_options
@@ -198,8 +198,6 @@ def describe_training(run: RLRun) -> dict[str, float]:
     with Store(run.out) as store:
         steps = queries.count_env_steps(store.database)
         counts = queries.count_curation(store.database, run.curation.n_max)
-    if steps < (run.max_env_steps or 0):
-        raise UserError(f"{run.out} stopped after {steps} steps; rerun to resume")
     lines = Path(run.out, "metrics.jsonl").read_text().splitlines()
     rows = [json.loads(line) for line in lines]
     figures = {"env_steps": steps, "updates": rows[-1]["step"]}

@@ -101,19 +101,21 @@ def train(
         mains: the processes' main functions; benchmarks substitute their own.
 
     Raises:
-        UserError: the configuration or run folder is invalid, or a process fails.
+        UserError: the configuration or run folder is invalid, or a process fails; or a
+            signal has stopped the run, and `exit_code` is 128 plus its number.
 
     Examples:
         >>> from jaxlab import rl
         >>> from jaxlab.rl.config import RLRun
         >>> rl.train(RLRun(out="runs/demo", steps=3))  # doctest: +SKIP
     """
-    from jaxlab.training.signals import catch_stop_signals, raise_if_restart_needed
+    from jaxlab.training.signals import Stopped, catch_stop_signals, read_exit_code
 
     run = resolve_defaults(adopt_stored_settings(normalize_out(run)))
     tasks = expand_tasks(run.envs.id, run.envs.tasks)
     run = dataclasses.replace(run, envs=dataclasses.replace(run.envs, tasks=tasks))
     validate(run)
+    read_exit_code()  # rejects a bad value now
     # PostgreSQL has its own sources of a password.
     check_secrets(config.to_json(run, stored=False) | {"store": None})
     for name in SAVED_FOLDERS:  # some are first used after behavior cloning
@@ -166,15 +168,9 @@ def train(
                 logger.info(f"received {signals[0]}; saving")
         finally:
             loop.close(awaits_save=bool(signals))
-        if signals:
-            logger.info(
-                f"stopped by {signals[0]} after update {loop.step}; rerun the same "
-                "command to resume"
-            )
         if is_interrupted:
-            raise_if_restart_needed(signals)
-        else:
-            _warn_of_collapse(run)
+            raise Stopped(signals, f"update {loop.step}")
+        _warn_of_collapse(run)
 
 
 def _warn_of_collapse(run: RLRun) -> None:

@@ -3,36 +3,30 @@
 import contextlib
 import os
 import signal
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from types import FrameType
 
 import jax
 from jax.experimental import multihost_utils
 
 from jaxlab.errors import ConfigError, UserError
-from jaxlab.health.protocol import STATUS_FILE_ENV
 
 EXIT_CODE_ENV = "JAXLAB_PREEMPTED_EXIT_CODE"
-"""Environment variable that overrides the exit code of a preempted run."""
-RESTART_ON_FAILURE = (
-    "KUBERNETES_SERVICE_HOST",
-    "JOB_COMPLETION_INDEX",  # Kubernetes, an indexed Job
-    "AWS_BATCH_JOB_ID",
-    "BATCH_TASK_INDEX",  # Google Batch
-    "CLOUD_RUN_JOB",
-)
-"""Variables of the schedulers that take exit code 0 to mean that a job is complete."""
+"""Environment variable that overrides the exit code of a stopped run."""
 
 
-class Preempted(UserError):
-    """A run was saved before its last step, and its scheduler must restart it."""
+class Stopped(UserError):
+    """A signal has stopped a run before its last step, and the run is saved.
 
-    def __init__(self, exit_code: int) -> None:
-        super().__init__(
-            f"preempted before the last step; exit code {exit_code} asks the scheduler "
-            f"for a restart ({EXIT_CODE_ENV}=0 turns this off)"
-        )
-        self.exit_code = exit_code
+    Args:
+        signals: from `catch_stop_signals`. It is empty if JAX has taken the SIGTERM.
+        progress: how far the run has come, such as "step 10".
+    """
+
+    def __init__(self, signals: list[str], progress: str) -> None:
+        name = signals[0] if signals else "SIGTERM"
+        super().__init__(f"stopped by {name} after {progress}; rerun to resume")
+        self.exit_code = read_exit_code() or 128 + signal.Signals[name]
 
 
 @contextlib.contextmanager
@@ -51,6 +45,7 @@ def catch_stop_signals() -> Iterator[list[str]]:
         signals[:] = signals or [signal.Signals(signum).name]
 
     def forward(signum: int, frame: FrameType | None) -> None:
+        signals[:] = signals or [signal.Signals(signum).name]
         os.kill(os.getpid(), signal.SIGTERM)
 
     handlers = {signal.SIGINT: record, signal.SIGTERM: record}
@@ -73,27 +68,15 @@ def should_stop(signals: list[str], step: int) -> bool:
     return multihost_utils.reached_preemption_sync_point(step)
 
 
-def choose_preempted_exit_code(env: Mapping[str, str]) -> int:
-    """Returns the exit code of a run that SIGTERM stopped before its last step.
+def read_exit_code() -> int | None:
+    """Returns the exit code that the user has chosen for a stopped run, if any.
 
     Raises:
-        ConfigError: `EXIT_CODE_ENV` is no exit code.
+        ConfigError: `EXIT_CODE_ENV` is no exit code, or that of a finished run.
     """
-    if STATUS_FILE_ENV in env:  # the supervisor is what the scheduler sees
-        return 0
-    if code := env.get(EXIT_CODE_ENV):
-        if not code.isdecimal() or int(code) > 255:
-            raise ConfigError(f"{EXIT_CODE_ENV} is {code!r}, and must be 0 to 255")
-        return int(code)
-    # SLURM, which may run in pods, requeues a job whatever its exit code.
-    restarts = "SLURM_JOB_ID" not in env and any(x in env for x in RESTART_ON_FAILURE)
-    return 128 + signal.SIGTERM if restarts else 0
-
-
-def raise_if_restart_needed(signals: list[str]) -> None:
-    """Raises `Preempted` if the scheduler would count a stopped run as complete.
-
-    `signals` comes from `catch_stop_signals`; Ctrl-C is no preemption.
-    """
-    if signals != ["SIGINT"] and (code := choose_preempted_exit_code(os.environ)):
-        raise Preempted(code)
+    code = os.environ.get(EXIT_CODE_ENV)
+    if not code:
+        return None
+    if not code.isdecimal() or not 0 < int(code) < 256:
+        raise ConfigError(f"{EXIT_CODE_ENV} is {code!r}, and must be 1 to 255")
+    return int(code)

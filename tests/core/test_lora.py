@@ -247,7 +247,8 @@ def test_lora_run_resumes_and_loads(base, tmp_path):
         if line.startswith("step 3/") and "tokens/s" in line:
             os.kill(os.getpid(), signal.SIGTERM)
 
-    assert int(train(run, interrupt).step) < 6
+    with pytest.raises(UserError, match="stopped by SIGTERM after step [345];"):
+        train(run, interrupt)
     assert_trees_equal(jax.device_get(train(run, quiet)), jax.device_get(state))
     assert losses(run.out) == losses(uninterrupted.out)
 

@@ -98,12 +98,11 @@ def load_at(out: Path, step: int) -> TrainedModel:
 def main() -> None:
     """Runs the check; an assertion names what failed."""
     os.environ.setdefault("JAX_PLATFORMS", "cpu")
-    os.environ["JAXLAB_PREEMPTED_EXIT_CODE"] = "0"  # also if CI runs in a pod
     with tempfile.TemporaryDirectory() as folder:
         killed, uninterrupted = Path(folder) / "cut", Path(folder) / "whole"
         assert run_and_interrupt(killed, KILL_AFTER, signal.SIGKILL) == -signal.SIGKILL
         subprocess.run(command(killed), check=True)
-        assert run_and_interrupt(uninterrupted, COMPARED + 1, signal.SIGTERM) == 0
+        assert run_and_interrupt(uninterrupted, COMPARED + 1, signal.SIGTERM) == 143
 
         assert eval_losses(killed)[COMPARED] == eval_losses(uninterrupted)[COMPARED]
         final_loss = loss_per_byte(killed)

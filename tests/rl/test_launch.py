@@ -13,7 +13,7 @@ import pytest
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from jaxlab import config
-from jaxlab.errors import ConfigError
+from jaxlab.errors import ConfigError, UserError
 from jaxlab.rl import launch
 from jaxlab.rl.config import Cloning, Curation, Envs, Objective, Rollout
 from jaxlab.rl.data_manager import queries
@@ -187,8 +187,7 @@ def test_replay_trains_a_run_whose_rollouts_all_succeed(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-def test_signal_to_all_processes_saves_the_latest_update(tmp_path, monkeypatch):
-    monkeypatch.setenv("JAXLAB_PREEMPTED_EXIT_CODE", "0")
+def test_signal_to_all_processes_saves_the_latest_update(tmp_path):
     rarely, pids = config.Checkpoint(every=10**6), []
     run = tiny(tmp_path, steps=10**6, rollout=ONE_WORKER, checkpoint=rarely)
 
@@ -198,7 +197,9 @@ def test_signal_to_all_processes_saves_the_latest_update(tmp_path, monkeypatch):
             for pid in pids:
                 os.kill(pid, signal.SIGTERM)
 
-    launch.train(run, print, preempt)
+    with pytest.raises(UserError, match="stopped by SIGTERM after update") as caught:
+        launch.train(run, print, preempt)
+    assert caught.value.exit_code == 143
     with Store(run.out) as store:
         steps = queries.latest_version(store.database).step
     check_store(dataclasses.replace(run, steps=steps))

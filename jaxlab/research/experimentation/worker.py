@@ -461,8 +461,7 @@ def classify_exit(
 ) -> tuple[str, str]:
     """Returns (status, reason) for a program that exited on its own.
 
-    A trainer stopped by a signal saves and exits with 0, so its last step decides. For
-    other programs, `metrics_status` does.
+    If the exit code is 0, `metrics_status` decides; a trainer has none.
     """
     log = folder / "stdout.log"
     tail = log.read_bytes()[-4000:].decode("utf-8", "replace") if log.exists() else ""
@@ -481,13 +480,7 @@ def classify_exit(
         if "links" in spec and ("No such file" in last or "Permission denied" in last):
             last += "; list the program's inputs under `data` in its TOML file"
         return "failed", f"exit code {rc}: {last}"
-    if metrics_status is not None:
-        return metrics_status
-    steps = None if spec["config"].get("epochs") else spec["config"].get("steps")
-    step = json.loads(rows[-1]).get("step") if rows else None
-    if steps is not None and step != steps:
-        return "failed", f"ended at step {step} of {steps}: {last}"
-    return "done", ""
+    return metrics_status or ("done", "")
 
 
 def write_result(

@@ -47,7 +47,7 @@ from jaxlab.training.loop.step_metrics import StepMetrics
 from jaxlab.training.loop.step_runner import StepRunner
 from jaxlab.training.metrics import Writer, open_writer
 from jaxlab.training.program import Program, make_job_mesh
-from jaxlab.training.signals import catch_stop_signals, choose_preempted_exit_code
+from jaxlab.training.signals import catch_stop_signals, read_exit_code
 from jaxlab.training.throughput import StepTimer
 from jaxlab.training.unused_settings import find_unused_settings
 
@@ -99,7 +99,7 @@ def open_job(run: config.Run) -> Iterator[Job]:
     check_secrets(config.to_json(run, stored=False))
     checks.check_epochs(run)
     checks.check_strategy(run)
-    choose_preempted_exit_code(os.environ)  # rejects a bad value now
+    read_exit_code()  # rejects a bad value now
     if run.island:  # another one may start on this host at any time
         share_gpu_memory()
     with contextlib.ExitStack() as stack:

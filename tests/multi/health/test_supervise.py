@@ -235,6 +235,23 @@ def test_trainers_standby_resumes_from_an_automatic_snapshot(job, tmp_path):
         supervised.wait(lambda x=child: read_state(x.pid)[0] in DEAD_STATES, "exit")
 
 
+@pytest.mark.slow
+def test_trainer_that_exits_with_143_is_restarted_as_stopped(job, tmp_path):
+    command = trainer.make_command(tmp_path, "--steps 1000000 --checkpoint.every 20")
+    supervised = job(processes=2, command=command)
+    supervised.wait(lambda: [*tmp_path.glob("run/checkpoints/*0")], "checkpoint")
+    os.kill(supervised.pids(0)[1], signal.SIGTERM)
+    supervised.pids(1)
+    log = supervised.health / "logs/g1-r0.log"
+    supervised.wait(lambda: "tokens/s" in log.read_text(), "step")
+    supervised.process.terminate()
+    assert supervised.process.wait(TIMEOUT_S) == 130
+    assert "restored from step" in log.read_text()
+    assert "stopped by SIGTERM" in log.read_text()
+    events = [x["event"] for x in supervised.events()]
+    assert events.count("stop") == 2 and "diagnosis" not in events, events
+
+
 def small_trainer(folder):
     sizes = "--model.layers 1 --model.width 64 --model.heads 2 --model.mlp 256"
     numbers = "--batch-size 8 --seq-len 64 --steps 1000000 --evaluate.every 0"

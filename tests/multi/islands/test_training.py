@@ -93,7 +93,7 @@ def test_killed_island_rejoins_its_group(tmp_path):
         wait_for(lambda: count_exchanges(tmp_path, "b", step) > 0, one, two)
         for process in (one, two):
             process.send_signal(signal.SIGTERM)
-        assert [p.wait(60) for p in (one, two)] == [0, 0]
+        assert [p.wait(60) for p in (one, two)] == [143, 143]
     finally:
         for process in (one, two):
             process.kill()
