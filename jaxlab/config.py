@@ -57,7 +57,7 @@ from jaxlab.optimizers import (
 from jaxlab.parallel.mesh_config import Distributed, MeshShape
 from jaxlab.system import releases
 from jaxlab.system.allocator import is_cpu_only
-from jaxlab.system.auto import AutoFields, auto, auto_field
+from jaxlab.system.auto import AutoFields, auto
 from jaxlab.system.package import find_config
 from jaxlab.system.python_files import execute_file
 
@@ -339,10 +339,10 @@ class Run(AutoFields):
     """random seed of the initialization, the data order and the samples"""
     batch_size: int = 16
     """global batch size, in sequences"""
-    seq_len: int = auto_field(256)
+    seq_len: int = auto(256)
     """sequence length, in tokens; unless you or the config set it, a fine-tune takes
     that of its longest conversation, up to the model's context"""
-    grad_accum_steps: int = auto_field(1)
+    grad_accum_steps: int = auto(1)
     """gradient accumulation steps (micro-batches per optimizer step); unless you set
     it, it grows until the step fits the accelerator"""
     z_loss: float = 0.0

@@ -1,6 +1,5 @@
 """Every shipped config is plain data to the usual tools."""
 
-import argparse
 import copy
 import dataclasses
 import json
@@ -13,7 +12,7 @@ import yaml
 
 from jaxlab import config
 from jaxlab.config_json import from_json, to_json
-from jaxlab.system.auto import is_auto
+from jaxlab.system.auto import is_auto, unmark
 from jaxlab.system.package import shipped_configs
 
 QUICK = ("gpt_islands", "gui_vlm_tiny")
@@ -49,22 +48,10 @@ def rebuild(like, value):
     return tuple(value) if isinstance(value, list) else value
 
 
-def parse_fields(defaults, argv, separator="_", types=(int, float, str)):
-    """Parses flags that are generated from the fields of a class or an instance."""
-    parser = argparse.ArgumentParser()
-    for field in fields(defaults):
-        is_class = isinstance(defaults, type)
-        default = field.default if is_class else getattr(defaults, field.name)
-        if type(default) in types:
-            flag = "--" + field.name.replace("_", separator)
-            parser.add_argument(flag, type=type(default), default=default)
-    return vars(parser.parse_args([x.replace("_", separator) for x in argv]))
-
-
-def test_values_have_builtin_types(run):
+def test_values_have_builtin_types_apart_from_their_marks(run):
     for _, section in walk(run):
         assert vars(section).keys() == {x.name for x in fields(section)}
-        for x in vars(section).values():
+        for x in map(unmark, vars(section).values()):
             assert dataclasses.is_dataclass(x) or type(x).__module__ == "builtins"
 
 
@@ -91,15 +78,12 @@ def test_files_give_an_equal_config(run, dump, load):
 
 def test_setting_a_marked_field_to_its_value_clears_only_that_mark():
     run = config.Run()
-    assert list_marks(run) == {"grad_accum_steps", "model.dtype", "model.remat"}
-    assert list_marks(replace(run, grad_accum_steps=1)) == {
-        "model.dtype",
-        "model.remat",
-    }
+    others = {"seq_len", "model.dtype", "model.remat"}
+    assert list_marks(run) == {"grad_accum_steps", *others}
+    assert list_marks(replace(run, grad_accum_steps=1)) == others
     for model in (
         config.GPT(dtype="float32"),
         replace(run.model, dtype="float32", remat=run.model.remat),
-        config.GPT(**parse_fields(config.GPT, ["--dtype", "float32"])),
         tyro.cli(config.GPT, args=["--dtype", "float32"]),
     ):
         assert list_marks(model) == {"remat"}
@@ -117,6 +101,5 @@ def test_subclass_marks_or_sets_its_default():
     class Fixed(config.Run):
         grad_accum_steps: int = 1
 
-    assert type(Open().grad_accum_steps) is int
     assert is_auto(replace(Open(), seed=1), "grad_accum_steps")
     assert not is_auto(Fixed(), "grad_accum_steps")

@@ -32,7 +32,7 @@ from typing import Any, Literal, NamedTuple
 from jaxlab.health import retries
 from jaxlab.health.retries import Attempt, Retries
 from jaxlab.health.types import Diagnosis, Kind
-from jaxlab.system.auto import AutoFields, auto_field, is_auto
+from jaxlab.system.auto import AutoFields, auto, is_auto
 
 Certainty = Literal["open", "tentative", "certain", "final"]
 """The detectors' knowledge of whether a fault will end by itself.
@@ -128,11 +128,11 @@ class SteerConfig(AutoFields):
     """minimum net speedup, as a fraction, for which a straggler is evicted"""
     settle: float = 0.2
     """seconds for which a hang must persist, so that newer reports confirm it"""
-    pause: float = auto_field(7200.0)
+    pause: float = auto(7200.0)
     """timeout in seconds while all ranks pause outside a collective, as for an
     evaluation; the job then restarts on the same slots
     """
-    standstill: float = auto_field(300.0)
+    standstill: float = auto(300.0)
     """timeout in seconds while all ranks are stopped by a signal, or stuck in a
     collective with working links; the job then restarts on the same slots
     """

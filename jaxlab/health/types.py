@@ -23,7 +23,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from jaxlab.system.auto import AutoFields, auto_field
+from jaxlab.system.auto import AutoFields, auto
 
 
 class Kind(enum.StrEnum):
@@ -183,11 +183,11 @@ class DetectConfig(AutoFields):
 
     stall_min: float = 1.5
     """minimum hang timeout: seconds without progress that a step may always take"""
-    stall_factor: float = auto_field(12.0)
+    stall_factor: float = auto(12.0)
     """hang timeout as a multiple of the median step time"""
     stall_alone: float = 4.0
     """multiplier of a timeout while no rank is known to be waiting for another"""
-    stall_first: float = auto_field(1800.0)
+    stall_first: float = auto(1800.0)
     """hang timeout in seconds until the median step time is known"""
     silent_after: float = 1.0
     """heartbeat timeout in seconds for a process that also makes no progress or is
@@ -195,13 +195,13 @@ class DetectConfig(AutoFields):
     """
     heartbeat_after: float = 10.0
     """heartbeat timeout in seconds after which any process is reported as frozen"""
-    starting_limit: float = auto_field(1800.0)
+    starting_limit: float = auto(1800.0)
     """timeout in seconds for idle ranks in start-up or compilation"""
-    checkpoint_limit: float = auto_field(600.0)
+    checkpoint_limit: float = auto(600.0)
     """timeout in seconds for saving a checkpoint"""
-    evaluation_limit: float = auto_field(1800.0)
+    evaluation_limit: float = auto(1800.0)
     """timeout in seconds for an evaluation"""
-    other_limit: float = auto_field(300.0)
+    other_limit: float = auto(300.0)
     """timeout in seconds for any other pause"""
     false_alarms_per_hour: float = 0.05
     """bound on the mean rate of false straggler alarms in a healthy job"""
@@ -232,7 +232,7 @@ class DetectConfig(AutoFields):
     link_false_alarms: float = 1e-3
     """false alarm probability for healthy, log-normal links with `link_spread`"""
 
-    uninstrumented_timeout: float = auto_field(900.0)
+    uninstrumented_timeout: float = auto(900.0)
     """hang timeout for uninstrumented programs: seconds without output while a rank
     is idle. Unless you set it, the other ranks must also be seen to wait for that one
     """

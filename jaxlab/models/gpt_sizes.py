@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 from typing import Literal
 
-from jaxlab.system.auto import AutoFields, auto_field
+from jaxlab.system.auto import AutoFields, auto
 
 EXECUTION_FIELDS = ("scan", "remat", "dtype")
 """Fields of `GPTSizes` that affect how a model runs, not what it computes."""
@@ -99,12 +99,12 @@ class GPTSizes(AutoFields):
     """epsilon of the RMSNorm layers"""
     scan: bool = False
     """scan over the layers: compiles faster, but runs slower on a CPU"""
-    remat: Literal["none", "block", "dots"] = auto_field("none")
+    remat: Literal["none", "block", "dots"] = auto("none")
     """rematerialization (activation checkpointing), to save memory: none, block
     (recomputes entire blocks) or dots (saves only matmul outputs); unless you set it,
     it grows until the step fits the accelerator
     """
-    dtype: Literal["float32", "bfloat16"] = auto_field("float32")
+    dtype: Literal["float32", "bfloat16"] = auto("float32")
     """compute dtype (bfloat16: mixed precision); parameters are always float32;
     unless you set it, an accelerator uses bfloat16 if it supports that
     """

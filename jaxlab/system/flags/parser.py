@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from jaxlab.errors import ConfigError
-from jaxlab.system.auto import attach_marks
 from jaxlab.system.flags.dicts import apply_dict_flags
 
 
@@ -56,7 +55,7 @@ def parse_options(
     defaults: dict[str, Any] = {}
     if default is not None:
         default, arguments = apply_dict_flags(default, arguments)
-        defaults["default"] = attach_marks(default)
+        defaults["default"] = default
     if {"-h", "--help"} & {*arguments}:
         unwrap_help(cls if default is None else default)
     errors = io.StringIO()
