@@ -79,8 +79,6 @@ def adapt_to_flags(run: Run, previous: Run | None, on_cpu: bool) -> Run:
             scan, dtype = previous.model.scan, auto(previous.model.dtype)
         if isinstance(before := get_inner(previous), AdamW | Optax):
             warmup = before.warmup
-            if before.lr == optimizer.lr:  # a run from before LORA_LR
-                lr = optimizer.lr
     optimizer = replace(optimizer, lr=lr, warmup=warmup)
     if isinstance(run.optimizer, Gossip | NoLoCo):
         optimizer = replace(run.optimizer, inner=optimizer)

@@ -403,6 +403,9 @@ class Run(AutoFields):
     recipe: Literal[1, 2] = field(default=2, kw_only=True)
     """1: the EMA has no warmup, Muon also takes the embedding and the head, and experts
     are not balanced; set when such runs of jaxlab 0.6 and earlier resume"""
+    allow_change: bool = field(default=False, kw_only=True)
+    """resume with another seed, sequence length, learning rate or other setting of the
+    training than the run has had so far"""
 
 
 # ------------------------------------------------------------------ files

@@ -346,10 +346,11 @@ def _plan_elasticity(
     if train_args is None:
         return Path("runs/supervised"), None
     from jaxlab import config
+    from jaxlab.commands._stored_run import parse_run
     from jaxlab.training import elastic
     from jaxlab.training.inputs import checks
 
-    run = config.parse(train_args, "jaxlab train")
+    run = parse_run(train_args, "jaxlab train")
     if not isinstance(run, config.Run):
         raise ConfigError(
             f"{train_args[0]} is an RL run, which starts and restarts its own "

@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 
 from gymnasium import Space
 
-from jaxlab import config
-from jaxlab.config_json import check_secrets
+from jaxlab import config, config_resume
+from jaxlab.config_json import check_secrets, read_json
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.rl import messages, protocol
 from jaxlab.rl.config import RLRun, normalize_out, resolve_defaults, validate
@@ -130,6 +130,8 @@ def train(
         out = Path(run.out)
         if not (out / "config.json").exists():  # otherwise once the trainer accepts it
             write_run_info(run, out)
+        elif step := _find_latest_step(out):  # cloning alone can be continued freely
+            config_resume.check_settings(run, read_json(out / "config.json"), step)
         with Store(out, run.store) as store:
             identity.claim_rows(store.folder, store.database)
             transfer.import_recordings(run, store)
@@ -213,6 +215,12 @@ def probe_env(run: RLRun, needs_expert: bool = True) -> Space:
             )
         run.policy.build(env.observation_space)
         return env.observation_space
+
+
+def _find_latest_step(out: Path) -> int:
+    from jaxlab.checkpoint.layout import list_committed
+
+    return max(list_committed(out / "checkpoints"), default=0)
 
 
 def write_run_info(run: RLRun, out: Path) -> None:

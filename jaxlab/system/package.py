@@ -1,5 +1,6 @@
 """Locates jaxlab's bundled configs, its command, and installed package versions."""
 
+import hashlib
 import sys
 from collections.abc import Iterable
 from pathlib import Path
@@ -8,6 +9,7 @@ from jaxlab.errors import ConfigError, suggest_name
 from jaxlab.system.files import normalize_path
 
 PACKAGE = Path(__file__).resolve().parents[1]
+DEFAULT_CONFIG = "gpt_tiny"
 
 
 def shipped_configs() -> dict[str, Path]:
@@ -19,6 +21,12 @@ def shipped_configs() -> dict[str, Path]:
     folder = inside if inside.is_dir() else PACKAGE.parent / "configs"
     paths = {path.stem: path for path in folder.glob("*.py")}
     return dict(sorted(paths.items()))
+
+
+def hash_shipped_configs() -> str:
+    """Returns a hash that changes if the user edits a bundled config."""
+    sources = b"".join(path.read_bytes() for path in shipped_configs().values())
+    return hashlib.sha256(sources).hexdigest()[:16]
 
 
 def find_config(name: str | Path) -> Path:

@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from jaxlab import config, data, storage
+from jaxlab import config, config_resume, data, storage
 from jaxlab.checkpoint.layout import may_have_snapshots
 from jaxlab.config_json import infer_release
 from jaxlab.core.model import implements
@@ -22,8 +22,6 @@ from jaxlab.optimizers import SupportsSchedule, get_inner, is_muon, replace_inne
 from jaxlab.training.saved_run import stored_description
 
 BATCHES_FILE = "batches.json"
-OLD_SMOOTHING = 0.8, 0.25
-"""Gossip's default `momentum` and `direct` up to jaxlab 0.7."""
 
 
 def stream_offset(run: config.Run, start: int, total: int | None = None) -> int:
@@ -112,11 +110,12 @@ def pin_release(run: config.Run) -> config.Run:
 
     `data.release` records that release. What differs in 0.7 and earlier also has
     settings of its own, which a user may have chosen, so the run keeps those too. It
-    thus resumes with its files, its batches and its held-out data.
+    thus resumes with its files, its batches and its held-out data. A new run gets
+    today's behavior, also from an earlier release's config.
     """
     stored = read_resumed_json(run)
     if stored is None:
-        return run
+        return config_resume.renew(run)
     release = infer_release(stored)
     order_version = min(run.data.order_version, stored["data"].get("order_version", 1))
     version = min(run.evaluate.version, stored["evaluate"].get("version", 1))
@@ -169,8 +168,7 @@ def describe_old_recipe(run: config.Run) -> Iterator[str]:
     }
     for fault in (text for text, applies in faults.items() if applies):
         yield (
-            f"this run has the recipe of jaxlab 0.6, so {fault}; a new run with "
-            "--recipe 2 does better"
+            f"this run has the recipe of jaxlab 0.6, so {fault}; a new run does better"
         )
 
 
@@ -179,8 +177,7 @@ def describe_old_order(run: config.Run, tokens: data.Tokens) -> Iterator[str]:
     if run.data.order_version == 1 and _has_shared_sequences(tokens, run.seq_len):
         yield (
             "this run has the data order of jaxlab 0.7, so neighbors in the file share "
-            "a sequence; if the file is sorted, a new run with --data.order-version 2 "
-            "does better"
+            "a sequence; if the file is sorted, a new run does better"
         )
 
 
@@ -206,51 +203,18 @@ def pin_optimizer(run: config.Run) -> config.Run:
     return dataclasses.replace(run, optimizer=replace_inner(run.optimizer, inner))
 
 
-def pin_smoothing(run: config.Run) -> config.Run:
-    """Lets a gossip run that began with the defaults of jaxlab 0.7 resume with them.
-
-    This concerns `momentum` and `direct`, and only if the config leaves both unset.
-    """
-    gossip = run.optimizer
-    if not isinstance(gossip, config.Gossip) or gossip.inner_steps != 1:
-        return run
-    if gossip.momentum is not None or gossip.direct is not None:
-        return run
-    previous = load_resumed_config(run)
-    before = previous and previous.optimizer
-    if not isinstance(before, config.Gossip):
-        return run
-    if (before.momentum, before.direct) != OLD_SMOOTHING:
-        return run
-    gossip = dataclasses.replace(gossip, momentum=before.momentum, direct=before.direct)
-    return dataclasses.replace(run, optimizer=gossip)
-
-
 def describe_new_order(run: config.Run, tokens: data.Tokens) -> str | None:
-    """Returns a message if a resumed run shuffles or packs its data differently."""
+    """Returns a message if a switch between steps and epochs shuffles the data anew."""
     before = load_previous_config(run)
-    if before is None:
+    if before is None or (before.epochs is None) == (run.epochs is None):
         return None
-    changes = {
-        f"--seq-len was {before.seq_len}": before.seq_len != run.seq_len,
-        f"--seed was {before.seed}": before.seed != run.seed,
-    }
-    if (version := before.data.order_version) != run.data.order_version:
-        is_affected = _has_shared_sequences(tokens, run.seq_len)
-        changes[f"--data.order-version was {version}"] = is_affected
-    if tokens.flags("train") is not None:
-        overlong = before.data.overlong
-        changes[f"--data.overlong was {overlong}"] = overlong != run.data.overlong
-    elif (before.epochs is None) != (run.epochs is None):
-        # Epochs include the text's last, partial sequence, so they shuffle one more.
-        count = functools.partial(data.count_sequences, tokens, run.seq_len)
-        changes[f"--epochs was {before.epochs}"] = count() != count(epochs=1.0)
-    if not any(changes.values()):
+    # Epochs include a text's last, partial sequence, so they shuffle one more.
+    count = functools.partial(data.count_sequences, tokens, run.seq_len)
+    if tokens.flags("train") is not None or count() == count(epochs=1.0):
         return None
-    causes = " and ".join(text for text, is_changed in changes.items() if is_changed)
     return (
-        f"{causes} so far, so the data has another order from here on: this epoch "
-        "repeats some examples and skips others"
+        f"--epochs was {before.epochs} so far, so the data has another order from here "
+        "on: this epoch repeats some examples and skips others"
     )
 
 
@@ -275,5 +239,6 @@ def describe_lr_jump(run: config.Run, start: int) -> str | None:
     return (
         f"learning rate {old:.3g} until step {start}, {new:.3g} from here on: its "
         f"schedule is that of {run.steps} steps; --optimizer.schedule constant "
-        f"--optimizer.warmup 0 --optimizer.lr {old:.3g} continues without a jump"
+        f"--optimizer.warmup 0 --optimizer.lr {old:.3g} --allow-change continues "
+        "without a jump"
     )

@@ -14,7 +14,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from jaxlab import config, data, storage
+from jaxlab import __version__, config, data, storage
 from jaxlab._compat import explain_emulated_bfloat16
 from jaxlab.core.model import compute_dtype, implements
 from jaxlab.core.state import device_bytes, parameter_count, with_frozen
@@ -25,7 +25,7 @@ from jaxlab.parallel.slices import format_links
 from jaxlab.redaction import redact_tree
 from jaxlab.system.device_specs import is_before_ampere
 from jaxlab.system.flatten import flatten_config
-from jaxlab.system.package import installed_versions
+from jaxlab.system.package import hash_shipped_configs, installed_versions
 from jaxlab.training import metrics
 from jaxlab.training.program import Program
 
@@ -371,6 +371,7 @@ def collect_versions() -> dict[str, Any]:
         "python": platform.python_version(),
         **installed_versions(names),
         "revision": revision or None,
+        "configs": [__version__, hash_shipped_configs()],
         "command": redact_tree(sys.argv),
     }
 

@@ -1,17 +1,20 @@
-"""Programs of earlier releases keep working where a later one changed a default."""
+"""Stored runs and programs keep working where a later release changed a default."""
 
 import json
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from jaxlab import config
-from jaxlab.commands import train
+from jaxlab.commands._stored_run import parse_run
 from jaxlab.research import verbs
 from jaxlab.rl.config import Envs
 from jaxlab.rl.env_cluster.factory import prepare_env
 from jaxlab.rl.envs import WebAppEnv, WebProblem
 from jaxlab.rl.evaluation.evaluate import run_episode
+from jaxlab.system.package import shipped_configs
+from jaxlab.training import resume
 from tests.research.support.projects import describe_program, score_by_hand
 from tests.research.support.projects import make_project as make_project
 from tests.rl.support.requirements import TIMEOUT_S, needs_browser
@@ -22,6 +25,13 @@ RELEASED = json.loads(Path(__file__).with_name("shipped_configs.json").read_text
 TRAINING = "steps batch_size seq_len model data optimizer curation objective".split()
 
 
+def store_run(folder, key):
+    (folder / "checkpoints/1").mkdir(parents=True)
+    (folder / "config.json").write_text(json.dumps(RELEASED[key]))
+    command = ["scripts/train.py", f"configs/{key.split()[0]}.py"]
+    (folder / "versions.json").write_text(json.dumps({"command": command}))
+
+
 @pytest.mark.parametrize(
     "key",
     [
@@ -30,19 +40,31 @@ TRAINING = "steps batch_size seq_len model data optimizer curation objective".sp
     ],
 )
 def test_shipped_config_resumes_as_its_release_began_it(key, tmp_path):
-    (tmp_path / "config.json").write_text(json.dumps(RELEASED[key]))
-    resumed = train._parse([key.split()[0], "--out", str(tmp_path)], dry=False)
+    store_run(tmp_path, key)
+    name = key.split()[0]
+    source = name if name in shipped_configs() else str(tmp_path / "config.json")
+    resumed = parse_run([source, "--out", str(tmp_path)], "train")
     stored = config.load(tmp_path / "config.json")
     for name in TRAINING:
         assert getattr(resumed, name, None) == getattr(stored, name, None)
 
 
-@pytest.mark.slow
-def test_flag_that_repeats_an_earlier_default_does_not_outlast_its_command(tmp_path):
-    arguments = ["gpt_tiny", "--out", str(tmp_path)]
-    flagged = config.parse([*arguments, "--batch-size", "16", "--optimizer.b1", "0.9"])
-    config.save(flagged, tmp_path / "config.json")
-    assert train._parse(arguments, dry=False) == config.parse(arguments)
+def test_new_run_from_an_old_config_gets_today_s_behavior(tmp_path):
+    store_run(tmp_path, "gpt_noloco 0.3")
+    arguments = [str(tmp_path / "config.json"), "--out"]
+
+    def list_versions(run):
+        return run.data.release, run.data.order_version, run.evaluate.version
+
+    today = list_versions(config.Run())
+    resumed = parse_run([*arguments, str(tmp_path)], "train")
+    assert list_versions(resumed) == ("0.7", 1, 1)
+    arguments.append(str(tmp_path / "new"))
+    assert list_versions(parse_run(arguments, "train")) == today
+    assert parse_run([*arguments, "--recipe", "1"], "train").recipe == 1
+    in_python = replace(resumed, out=str(tmp_path / "new"), recipe=1)
+    assert list_versions(resume.pin_release(in_python)) == today
+    assert resume.pin_release(in_python).recipe == 2
 
 
 @pytest.mark.slow

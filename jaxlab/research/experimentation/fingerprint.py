@@ -21,7 +21,7 @@ LM_LOOP = PACKAGE / "train.py"
 LANGUAGE_MODEL = (
     *("config", "config_json", "_compat", "data", "models", "optimizers", "optim"),
     *("parallel", "overlap", "training", "train", "checkpoint", "islands"),
-    *("core", "strategies", "config_flags"),
+    *("core", "strategies", "config_flags", "config_resume"),
 )
 """The parts of jaxlab that affect a language-model run's results."""
 NEVER_HASHED = ("research", "configs")

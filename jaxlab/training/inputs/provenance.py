@@ -12,7 +12,7 @@ import dataclasses
 import json
 from typing import Any, NamedTuple
 
-from jaxlab import config, data, storage
+from jaxlab import config, config_resume, data, storage
 from jaxlab.checkpoint.layout import list_committed, may_have_snapshots
 from jaxlab.config_json import count_eval_sequences
 from jaxlab.errors import UserError
@@ -201,11 +201,13 @@ def pin_eval_sequences(run: config.Run, before: Provenance | None) -> int:
     return requested
 
 
-def check_resume(run: config.Run, before: Provenance, now: Provenance) -> Provenance:
-    """Compares the inputs of a resumed run with those so far; returns what to record.
+def check_resume(
+    run: config.Run, before: Provenance, now: Provenance, step: int
+) -> Provenance:
+    """Compares the inputs of a run at `step` with those so far; returns what to record.
 
     Raises:
-        UserError: the run is given another base model or corpus, or another split.
+        UserError: the run is given another base model, corpus, split or settings.
     """
     has_base = bool(now.base.content_hash)  # a resume does not need one
     if has_base and _is_replaced(before.base, now.base):
@@ -226,12 +228,21 @@ def check_resume(run: config.Run, before: Provenance, now: Provenance) -> Proven
             "pass another --out for a new run, or --data.allow-change to resume anyway"
         )
     base_changed = _has_changed(before.base, now.base)
+    corpus_changed = _has_changed(before.corpus, now.corpus)
+    if step >= run.steps and (corpus_changed or (has_base and base_changed)):
+        name = now.corpus.name if corpus_changed else now.base.name
+        raise UserError(
+            f"{run.out} has finished, and {name} is not what it trained on; "
+            "pass another --out for a new run"
+        )
+    stored = config.read_json(storage.as_path(run.out) / "config.json")
+    config_resume.check_settings(run, stored, step)
     if has_base and base_changed:
         logger.warning(
             f"warning: {run.out} started from {_format_base(before.base)}, and resumes "
             f"from its checkpoint; {now.base.name} may have other weights now"
         )
-    if _has_changed(before.corpus, now.corpus):
+    if corpus_changed:
         is_same = before.corpus.name == now.corpus.name
         change = "whose tokens have changed" if is_same else f"not {now.corpus.name}"
         logger.warning(

@@ -133,7 +133,7 @@ def _build_job(run: config.Run, health: Monitor, stack: contextlib.ExitStack) ->
     with log_while_busy("preparing the base model and the data"):
         run = resume.pin_release(run)
         run, tokens, inputs = _load_inputs(run, before, compiler)
-        run = resume.pin_smoothing(resume.pin_optimizer(run))
+        run = resume.pin_optimizer(run)
         run, total = _derive_steps(run, tokens)
     outdated = *resume.describe_old_recipe(run), *resume.describe_old_order(run, tokens)
     for line in *find_unused_settings(run), *outdated:
@@ -245,7 +245,7 @@ def restore_or_init(job: Job) -> tuple[Job, State, int | None]:
     The returned job has the inputs to record.
 
     Raises:
-        UserError: the restored run has another base model or corpus.
+        UserError: the restored run has another base model, corpus or settings.
     """
     program = job.program
     tokenizer = job.tokens.tokenizer
@@ -254,8 +254,8 @@ def restore_or_init(job: Job) -> tuple[Job, State, int | None]:
     with log_while_busy("loading or initializing the weights"):
         restored = job.peers.initial_state(restore_local, job.snapshots.folder)
         state, step = restored or (restore.initial_state(program), None)
-    if restored and job.inputs_before is not None:
-        inputs = provenance.check_resume(program.run, job.inputs_before, job.inputs)
+    if step is not None and (before := job.inputs_before) is not None:
+        inputs = provenance.check_resume(program.run, before, job.inputs, step)
         job = job._replace(inputs=inputs)
     if restored and (message := resume.describe_new_order(program.run, job.tokens)):
         logger.warning(f"warning: {message}")

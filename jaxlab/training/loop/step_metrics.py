@@ -126,6 +126,6 @@ class StepMetrics:
         # The research worker recognizes divergence by the words "is not finite".
         raise UserError(
             f"the loss or gradient of step {step} is not finite (loss {loss:.4g}) in "
-            f"{self._run.out}; {outcome}; try a lower learning rate, or --on-nonfinite "
-            "skip"
+            f"{self._run.out}; {outcome}; try a lower learning rate with "
+            "--allow-change, or --on-nonfinite skip"
         )

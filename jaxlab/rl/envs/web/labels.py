@@ -74,7 +74,7 @@ class ListLabels(gymnasium.Wrapper):
             raise ConfigError(
                 f"policy.action_format label needs the elements' labels, but "
                 f"{type(inner.unwrapped).__name__} has no elements() method; add one "
-                "that returns a list of (label, x, y), or choose another grammar"
+                "that returns a list of (label, x, y), or choose another format"
             )
         space = env.observation_space
         assert isinstance(space, spaces.Dict)
