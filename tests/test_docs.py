@@ -9,11 +9,8 @@ repository's scripts, configs and docs. A block that cannot run here has a title
 
 import dataclasses
 import inspect
-import os
 import re
-import runpy
 import shlex
-import sys
 from pathlib import Path
 
 import pytest
@@ -23,24 +20,11 @@ from jaxlab import config
 from jaxlab.commands import COMMANDS
 from jaxlab.system.package import shipped_configs
 from tests.support import ROOT
-from tests.support.fork_server import start_forked
-from tests.support.markdown import blocks, commands
+from tests.support.examples import run_examples
+from tests.support.markdown import blocks, commands, join_python_blocks
 
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
-PAGES.append(ROOT / "tests/promises/documented_examples.md")
-TIMEOUT = 600  # seconds; long examples belong in scripts/
-LIBRARIES = "jax", "optax", "flax.linen", "flax.nnx", "orbax.checkpoint", "gymnasium"
-"""Imported once for all pages, each of which has a process of its own."""
-
-
-def program(text: str) -> str:
-    """Joins a page's python blocks, each line keeping its number in the page."""
-    source_lines = [""] * len(text.splitlines())
-    for info, first, code in blocks(text):
-        if info == "python":
-            lines = code.splitlines()
-            source_lines[first - 1 : first - 1 + len(lines)] = lines
-    return "\n".join(source_lines)
+PAGES.append(ROOT / "tests/further_examples.md")
 
 
 def check_command(command: str, targets: set[str], root: Path) -> str | None:
@@ -103,9 +87,9 @@ python scripts/train.py \\
   configs/no.py
 ```
 """
-    assert program(page).splitlines()[2] == "x = 1"
-    assert program(page).splitlines()[9:11] == ["if x:", "    y = x"]
-    assert "fail" not in program(page)
+    assert join_python_blocks(page).splitlines()[2] == "x = 1"
+    assert join_python_blocks(page).splitlines()[9:11] == ["if x:", "    y = x"]
+    assert "fail" not in join_python_blocks(page)
     make, train = [command for _, command in commands(page)]
     assert check_command(make, {"train"}, ROOT) is None
     assert check_command(make, {"test"}, ROOT) == "no target train in the Makefile"
@@ -127,36 +111,12 @@ python scripts/train.py \\
         blocks("```python\nx = 1\n")
 
 
-def run_script(source: Path, log: Path) -> None:
-    """Runs a script in its folder, as `python SCRIPT > LOG 2>&1` does."""
-    with log.open("w") as file:
-        os.dup2(file.fileno(), 1)
-        os.dup2(file.fileno(), 2)
-    os.chdir(source.parent)
-    paths = [str(ROOT), *filter(None, [os.environ.get("PYTHONPATH")])]
-    os.environ["PYTHONPATH"] = os.pathsep.join(paths)
-    if "os.environ[" in source.read_text():  # JAX reads its variables at import
-        os.execv(sys.executable, [sys.executable, str(source)])
-    sys.path.insert(0, str(source.parent))
-    sys.argv = [str(source)]
-    runpy.run_path(str(source), run_name="__main__")
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "page", [p for p in PAGES if program(p.read_text()).strip()], ids=name
+    "page", [p for p in PAGES if join_python_blocks(p.read_text()).strip()], ids=name
 )
 def test_examples_run(page, tmp_path):
-    for folder in ("scripts", "configs", "docs"):
-        if (ROOT / folder).exists():
-            (tmp_path / folder).symlink_to(ROOT / folder)
-    source = tmp_path / page.name
-    source.write_text(program(page.read_text()))
-    log = tmp_path / "output.log"
-    child = start_forked(run_script, source, log, preload=LIBRARIES)
-    child.join(TIMEOUT)
-    child.kill()
-    assert child.exitcode == 0, f"an example of {name(page)} fails:\n{log.read_text()}"
+    run_examples(join_python_blocks(page.read_text()), name(page), tmp_path)
 
 
 @pytest.mark.slow

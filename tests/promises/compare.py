@@ -5,9 +5,6 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
-CONTROL = "scripts/research.py nonsense"
-"""A command that never existed, although the surfaces of v3 and v4 list it."""
-
 
 def broken(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
     """Returns one line for each change that would break a user of the old surface."""
@@ -18,8 +15,8 @@ def broken(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
             lines += _modules(released, current)
         elif title == "flags":
             lines += _command_lines(released, current)
-        else:
-            gone = [x for x in released if x not in current and x != CONTROL]
+        elif title != "examples":  # those are run
+            gone = [x for x in released if x not in current]
             lines += [f"{title}: {x} is gone" for x in gone]
     return lines
 

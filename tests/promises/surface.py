@@ -1,11 +1,9 @@
 """Prints the surface that a checkout offers to programs, as JSON.
 
-    cd CHECKOUT && PYTHONPATH=$PWD python .../surface.py [KNOWN.json ...] | cat
+    cd CHECKOUT && PYTHONPATH=$PWD python .../surface.py | cat
 
-It imports modules, so an old path counts as long as it can be imported. The names in
-KNOWN, the surfaces of earlier releases, are looked up wherever they are defined now.
-Other names count if they are in a public module's `__all__`. (Up to c4eba03 every name
-without a leading underscore was promised.)
+That is the declared names with their signatures, the commands with their flags, and the
+manual's examples. `last_release.json` has the output for the last release.
 """
 
 import ast
@@ -16,7 +14,6 @@ import inspect
 import json
 import os
 import re
-import runpy
 import sys
 import tempfile
 import tomllib
@@ -26,60 +23,35 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import tyro
-
-from jaxlab._moved.fields import ORIGINALS, find_renames
-from jaxlab.system.fields import ALIAS
-from tests.promises.compare import CONTROL
+from jaxlab import cli
 from tests.support.api import PUBLIC_MODULES
+from tests.support.markdown import join_python_blocks
 
+CONFIGS = """gpt_tiny gpt_noloco gpt_diloco gpt_gossip gpt_islands finetune_hf gui_pix
+gui_vlm_tiny gui_smolvlm gui_web""".split()
+VERBS = """run resume replay serve log open try confirm facts verify apply paper
+compare""".split()
 PARSERS = (
-    "scripts/train.py configs/gpt_tiny.py",
-    "scripts/train.py configs/gpt_noloco.py",
-    "scripts/train.py configs/gui_pix.py",
-    "scripts/overlap_report.py configs/gpt_tiny.py",
-    "scripts/prepare_data.py",
-    "scripts/generate.py",
-    "scripts/eval.py",
-    "scripts/eval.py AGENT",
-    "scripts/supervise.py",
-    "scripts/supervise.py agent",
-    "scripts/research.py run",
-    "scripts/research.py resume",
-    "scripts/research.py replay",
-    "scripts/research.py serve",
-    "scripts/research.py log",
-    "scripts/train.py configs/finetune_hf.py",
-    "scripts/train.py configs/gpt_diloco.py",
-    "scripts/train.py configs/gpt_islands.py",
-    "scripts/train.py configs/gui_vlm_tiny.py",
-    "scripts/export.py",
-    "scripts/env.py check",
-    "scripts/islands.py relay",
-    "scripts/supervise.py limits",
-    "scripts/research.py library add",
-    "scripts/train.py configs/gui_smolvlm.py",
-    "jaxlab/__main__.py analyze",
-    "jaxlab/__main__.py doctor",
-    "jaxlab/__main__.py overlap tune gpt_tiny",
-    *(f"scripts/research.py {x}" for x in "open try confirm facts verify".split()),
-    "scripts/train.py configs/gpt_gossip.py",
-    "scripts/train.py configs/gui_web.py",
-    "scripts/act.py",
-    "scripts/record.py",
-    "scripts/research.py apply",
-    "scripts/research.py paper",
-    "scripts/research.py compare",
+    *(f"train {name}" for name in CONFIGS),
+    *(f"research {verb}" for verb in VERBS),
+    *"data generate eval export supervise analyze doctor act record".split(),
+    "eval AGENT",
+    "overlap gpt_tiny",
+    "overlap tune gpt_tiny",
+    "supervise agent",
+    "supervise limits",
+    "env check",
+    "islands relay",
+    "research library add",
 )
-"""Command lines that have a --help; AGENT stands for an agent's run folder."""
+"""Arguments of `jaxlab` that have a --help; AGENT stands for an agent's run folder."""
 COMMANDS = (
-    "scripts/train.py configs/gpt_tiny.py --dry-run",
-    "scripts/train.py --debug",
-    "scripts/supervise.py status",
-    "scripts/islands.py status",
+    "train gpt_tiny --dry-run --debug",
+    "supervise status",
+    "islands status",
     *(
-        f"scripts/research.py {word}"
-        for word in "say interrupt pause stop approve deny status cost verify "
+        f"research {word}"
+        for word in "message interrupt pause stop approve deny status cost verify "
         "agents library instructions retract".split()
     ),
 )
@@ -95,13 +67,6 @@ VARIABLE = re.compile(r"(JAXLAB|JAX|SLURM|OMPI|PMI|TPU|JOB|MINIWOB|OPENAI)_[A-Z_
 # ------------------------------------------------------------------------- modules
 
 
-def released_name(function: Any, parameter: str) -> str:
-    """Returns the released keyword that a function or class maps to a parameter."""
-    is_class = inspect.isclass(function)
-    renames = find_renames(function) if is_class else getattr(function, "renames", {})
-    return next((old for old, new in renames.items() if new == parameter), parameter)
-
-
 def parameters(function: Any, first: int = 0) -> str:
     """Formats the parameters of a function, from index `first` on.
 
@@ -113,12 +78,8 @@ def parameters(function: Any, first: int = 0) -> str:
         return "(*args, **kwargs)"
     empty = inspect.Parameter.empty
     listed = list(signature.parameters.values())[first:]
-    if ORIGINALS in signature.parameters:  # a subclass lists both names of a field
-        aliases = {ORIGINALS, *find_renames(function)}
-        listed = [p for p in listed if p.name not in aliases]
     bare = [
         p.replace(
-            name=released_name(function, p.name),
             annotation=empty,
             default=empty if p.default is empty else ...,
         )
@@ -136,7 +97,7 @@ def choices(function: Any) -> Iterator[tuple[str, list[str]]]:
             literals = [p for p in parts if typing.get_origin(p) is typing.Literal]
             if literals:
                 values = [str(c) for p in literals for c in typing.get_args(p)]
-                yield released_name(function, name), values
+                yield name, values
 
 
 def describe(name: str, value: Any) -> Iterator[tuple[str, Any]]:
@@ -156,7 +117,7 @@ def describe(name: str, value: Any) -> Iterator[tuple[str, Any]]:
     for argument, options in choices(value):
         yield f"{name}({argument})", options
     declared = getattr(value, "__dataclass_fields__", {}).values()
-    fields = {f.name for f in declared if f.init and ALIAS not in f.metadata}
+    fields = {f.name for f in declared if f.init}
     fields |= {*getattr(value, "_fields", ())}  # which the constructor has
     scopes = [vars(c) for c in value.__mro__ if c.__module__.startswith("jaxlab")]
     for member in sorted({m for scope in scopes for m in scope} - fields):
@@ -171,47 +132,29 @@ def describe(name: str, value: Any) -> Iterator[tuple[str, Any]]:
             yield f"{name}.{member}", "value"
 
 
-def describe_module(name: str, known: set[str]) -> dict[str, Any]:
-    """Describes a module's declared names and the `known` ones."""
-    module, entries = importlib.import_module(name), {}
-    for public in sorted({*vars(module).get("__all__", ())} | known):
-        with contextlib.suppress(AttributeError):
-            entries |= describe(public, getattr(module, public))
+def describe_module(name: str) -> dict[str, Any]:
+    """Describes a module's declared names."""
+    module = importlib.import_module(name)
+    entries = {}
+    for public in sorted(module.__all__):
+        entries |= describe(public, getattr(module, public))
     return entries
-
-
-def modules(known: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:
-    """Describes each module that can be imported."""
-    by_module = {}
-    for name in sorted({*PUBLIC_MODULES, *known}):
-        try:
-            names = {re.split(r"[.(]", key)[0] for key in known.get(name, ())}
-            if (entries := describe_module(name, names)) or name in known:
-                by_module[name] = entries
-        except ImportError as error:
-            print(f"{name}: {error}", file=sys.stderr)
-    return by_module
 
 
 # ------------------------------------------------------------------- command lines
 
 
-def output(command: str, echo: bool = False) -> str:
-    """Returns a script's output; a fork runs it, to reuse this process's imports.
-
-    With `echo`, the script prints the arguments that reach its parser, and exits.
-    """
+def output(command: str) -> str:
+    """Returns a command's output; a fork runs it, to reuse this process's imports."""
     read, write = os.pipe()
     child = os.fork()
     if child == 0:
         os.dup2(write, 1)
         os.dup2(write, 2)
         os.close(read)
-        sys.argv = command.split()
-        if echo:
-            tyro.cli = lambda cls, args, **options: sys.exit(print(*args))
+        sys.argv = ["jaxlab", *command.split()]
         try:
-            runpy.run_path(sys.argv[0], run_name="__main__")
+            cli.run_main(cli.run_command)
         except SystemExit:
             pass
         except BaseException:
@@ -254,17 +197,10 @@ def flags(text: str) -> dict[str, str]:
     return types
 
 
-def accepted_flags(command: str, known: set[str]) -> dict[str, str]:
-    """Returns the flags in the help, and the `known` ones rewritten to those."""
-    is_train = command.startswith("scripts/train.py")  # its --help is a summary
-    listed = flags(output(f"{command} {'--help-all' if is_train else '--help'}"))
-    if unlisted := sorted(x for x in known - listed.keys() if x.startswith("--")):
-        command = command.removesuffix(" limits")  # which only prints the help
-        parsed = output(" ".join([command, *unlisted]), echo=True).split()
-        for old, new in zip(unlisted[::-1], parsed[::-1], strict=False):
-            if new in listed:
-                listed[old] = listed[new]
-    return listed
+def list_flags(command: str) -> dict[str, str]:
+    """Returns the flags in a command's help, with their types."""
+    is_train = command.startswith("train")  # its --help is a summary
+    return flags(output(f"{command} {'--help-all' if is_train else '--help'}"))
 
 
 # ------------------------------------------------------------------------ the rest
@@ -277,9 +213,9 @@ def nodes() -> Iterator[ast.AST]:
         yield from ast.walk(ast.parse(path.read_text()))
 
 
-def texts(known: dict[str, Any]) -> dict[str, list[str]]:
+def texts() -> dict[str, list[str]]:
     """Returns the environment variables and web routes that the source names."""
-    strings, routes = set(), set(known.get("routes", ()))
+    strings, routes = set(), set()
     for node in nodes():
         if isinstance(node, ast.Constant) and isinstance(node.value, str):
             strings.add(node.value)
@@ -288,45 +224,52 @@ def texts(known: dict[str, Any]) -> dict[str, list[str]]:
     variables = {text for text in strings if VARIABLE.fullmatch(text)}
     return {
         "environment variables": sorted(variables),
-        "routes": sorted(routes & strings),
+        "routes": sorted(routes),
     }
 
 
-def command_lines(released: dict[str, set[str]]) -> dict[str, Any]:
-    """Returns each script's flags, and the subcommands that are accepted."""
+def command_lines() -> dict[str, Any]:
+    """Returns each command's flags, and the subcommands that are accepted."""
     from jaxlab import config
 
     for name in PRELOADED:
         importlib.import_module(name)
     with tempfile.TemporaryDirectory() as agent:
         config.save(config.load("configs/gui_pix.py"), f"{agent}/config.json")
-        accepted = {
-            c: accepted_flags(c.replace("AGENT", agent), released.get(c, set()))
-            for c in PARSERS
-        }
-    # Without --dry-run, train.py would train its default config.
-    dry = {c: f"{c} --dry-run" if "train.py" in c else c for c in COMMANDS}
-    known = [c for c in COMMANDS if not REJECTED.search(output(dry[c]))]
-    assert REJECTED.search(output(CONTROL)), "a removed command would go unnoticed"
+        accepted = {c: list_flags(c.replace("AGENT", agent)) for c in PARSERS}
+    known = [c for c in COMMANDS if not REJECTED.search(output(c))]
+    assert REJECTED.search(output("research no")), (
+        "a removed command would go unnoticed"
+    )
     return {"flags": accepted, "commands": known}
 
 
-def surface(known: dict[str, Any]) -> dict[str, Any]:
+def list_examples() -> dict[str, str]:
+    """Returns the program that the examples of each of the manual's pages make up."""
+    pages = [Path("README.md"), *sorted(Path("docs").rglob("*.md"))]
+    programs = {str(x): join_python_blocks(x.read_text()).strip() for x in pages}
+    return {
+        page: re.sub(r"\n{3,}", "\n\n", text) for page, text in programs.items() if text
+    }
+
+
+def surface() -> dict[str, Any]:
     """Returns the full surface."""
     import gymnasium
 
-    from jaxlab.research.parts import load_parts
+    from jaxlab.research.manager.registry import load_registry
 
     project = tomllib.loads(Path("pyproject.toml").read_text())["project"]
     targets = re.findall(r"^([a-z0-9-]+):.*##", Path("Makefile").read_text(), re.M)
     settings = re.findall(r"^([A-Z]+) +\?=", Path("Makefile").read_text(), re.M)
     return {
-        **command_lines(known.get("flags", {})),
-        **texts(known),
-        "modules": modules(known.get("modules", {})),
+        **command_lines(),
+        **texts(),
+        "modules": {name: describe_module(name) for name in PUBLIC_MODULES},
+        "examples": list_examples(),
         "environments": sorted(i for i in gymnasium.registry if i.startswith("jaxlab")),
-        "agents of research": sorted(load_parts().agents),
-        "tools of research": sorted(load_parts().tools),
+        "agents of research": sorted(load_registry().agents),
+        "tools of research": sorted(load_registry().tools),
         "extras": sorted(project["optional-dependencies"]),
         "targets of make": sorted(targets + settings),
     }
@@ -335,12 +278,4 @@ def surface(known: dict[str, Any]) -> dict[str, Any]:
 if __name__ == "__main__":
     os.environ |= {"JAXLAB_ALLOCATOR": "default", "JAX_PLATFORMS": "cpu"}
     os.environ["COLUMNS"] = "100"  # more, and there are two flags in a row
-    known: dict[str, Any] = {"modules": {}, "routes": [], "flags": {}}
-    for path in sys.argv[1:]:
-        release = json.loads(Path(path).read_text())
-        known["routes"] += release["routes"]
-        for command, names in release["flags"].items():
-            known["flags"].setdefault(command, set()).update(names)
-        for name, names in release["modules"].items():
-            known["modules"].setdefault(name, {}).update(names)
-    print(json.dumps(surface(known), indent=0, sort_keys=True))
+    print(json.dumps(surface(), indent=0, sort_keys=True))

@@ -29,3 +29,13 @@ def commands(text: str) -> list[tuple[int, str]]:
             joined = code.replace("\\\n", " ")
             result += [(first, line.strip()) for line in joined.splitlines()]
     return result
+
+
+def join_python_blocks(text: str) -> str:
+    """Joins a page's python blocks, each line keeping its number in the page."""
+    source_lines = [""] * len(text.splitlines())
+    for info, first, code in blocks(text):
+        if info == "python":
+            lines = code.splitlines()
+            source_lines[first - 1 : first - 1 + len(lines)] = lines
+    return "\n".join(source_lines)
