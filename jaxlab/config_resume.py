@@ -12,7 +12,7 @@ from typing import Any
 from jaxlab import config
 from jaxlab.config_json import rename_flag, to_json
 from jaxlab.errors import UserError
-from jaxlab.optimizers import Optax, get_inner, replace_inner
+from jaxlab.optimizers import AdamW, Optax, get_inner, replace_inner
 from jaxlab.system import releases
 from jaxlab.system.auto import auto, is_auto
 from jaxlab.system.flatten import flatten_config
@@ -79,9 +79,12 @@ def renew(run: config.Run) -> config.Run:
         paths.append("data.overlong")
     if isinstance(run.model, config.GPT):
         paths.append("model.unweighted_top1")
-    if isinstance(inner := get_inner(run.optimizer), Optax):
+    inner = get_inner(run.optimizer)
+    if isinstance(inner, Optax):
         inner = dataclasses.replace(inner, muon_per_layer=True)
-        run = dataclasses.replace(run, optimizer=replace_inner(run.optimizer, inner))
+    elif isinstance(inner, AdamW):
+        inner = dataclasses.replace(inner, warmup_from_zero=False)
+    run = dataclasses.replace(run, optimizer=replace_inner(run.optimizer, inner))
     return _copy_fields(run, config.Run(), paths)
 
 
