@@ -27,7 +27,7 @@ range that a low byte spans then exceeds the plain step, so weights that are kno
 to the plain step suffice to decode a fine row."""
 PLAIN_EVERY = 16
 MARKER = np.uint32(0xFF000000)
-"""As a float32 it is about -2e38, so islands of jaxlab 0.3 reject the message."""
+"""The bits of a scale that mark a fine row; as a float32 they are about -2e38."""
 CHECKSUM_BITS = 15
 """The bits of a fine row's checksum. Together with the 8 bits for the exponent of the
 step, they fill the mantissa of the float32 header, which therefore stays finite."""

@@ -6,10 +6,9 @@ log-probabilities), then takes `objective.passes` optimizer steps. Under `jax.se
 the state and each micro-batch are sharded, with the same results.
 """
 
-import inspect
 import math
 from collections.abc import Callable, Iterator, Sequence
-from functools import cache, partial
+from functools import partial
 from typing import Any, NamedTuple
 
 import chex
@@ -55,8 +54,6 @@ CPU_MICROBATCH = 4
 _MIN_PADDED_STEPS = 32
 _MIN_PADDED_STEPS_ON_CPU = 512
 """Batches are padded to these sizes times a power of 2; see `padded_batch_size`."""
-_SCORE_ARGUMENTS = 5
-"""The number of arguments that `Policy.score` has before `temperature`."""
 
 
 class LearnerState(NamedTuple):
@@ -91,7 +88,7 @@ def build_learner(run: RLRun, policy: Policy) -> Learner:
     With `encode` or `responses_per_prompt`, `update` begins with work on the host.
     """
     tx = _build_optimizer(run)
-    score = _adapt_score(policy.score)
+    score = policy.score
     size = policy.micro_batch_size
     block = policy.responses_per_prompt
     if block > 1:
@@ -134,7 +131,7 @@ def build_replay_step(
     """Builds a jitted `cloning_step` that shares the learner's optimizer and state."""
     clone = partial(
         cloning_step,
-        score=_adapt_score(policy.score),
+        score=policy.score,
         tx=_build_optimizer(run),
         size=policy.micro_batch_size,
         entropy_coef=run.cloning.entropy,
@@ -178,29 +175,6 @@ def cast_frozen(run: RLRun, params: chex.ArrayTree) -> chex.ArrayTree:
     auto = run.frozen_dtype == "auto"
     dtype = compute_dtype(run.policy) if auto else run.frozen_dtype
     return merge_params(trained, cast_matrices(frozen, dtype))
-
-
-def _adapt_score(score: ScoreFn) -> ScoreFn:
-    """Lets a `score` without the argument `temperature` be called with one."""
-    try:
-        inspect.signature(score).bind(*range(_SCORE_ARGUMENTS + 1))
-    except TypeError:
-
-        def score_at_1(*arguments: object) -> Scores:
-            if arguments[_SCORE_ARGUMENTS:]:
-                _warn_of_temperature()
-            return score(*arguments[:_SCORE_ARGUMENTS])
-
-        return score_at_1
-    return score
-
-
-@cache
-def _warn_of_temperature() -> None:
-    logger.warning(
-        "warning: the policy's score() takes no temperature, so actions sampled at "
-        "rollout.temperature are scored at 1; add it as its last argument"
-    )
 
 
 def _init_train_state(
@@ -498,7 +472,7 @@ def cloning_updates(
         "size": policy.micro_batch_size,
         "entropy_coef": config.entropy,
     }
-    update = partial(cloning_step, score=_adapt_score(policy.score), **options)
+    update = partial(cloning_step, score=policy.score, **options)
     update = jax.jit(update, donate_argnums=0)
     train, first = resume(create_sharded(partial(_init_train_state, tx=tx), params))
     for index in range(first, config.updates):

@@ -206,15 +206,6 @@ def test_mismatch_is_zero_without_staleness_and_logged_without_correction():
     assert got == pytest.approx([0, 0.125, 0.25, 1], abs=1e-5)
 
 
-@pytest.mark.slow
-def test_score_without_a_temperature_still_trains(caplog):
-    update._warn_of_temperature.cache_clear()
-    policy = POLICY._replace(score=lambda a, b, c, d, e: score(a, b, c, d, e))
-    learner = update.build_learner(RUN, policy)
-    jax.eval_shape(learner.update, learner.init(policy.init(None)), example())
-    assert caplog.text.count("takes no temperature") == 1
-
-
 # ------------------------------------------------------- versions and checkpoints
 
 

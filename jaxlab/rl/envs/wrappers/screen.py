@@ -24,10 +24,9 @@ INSTRUCTION_KEYS = (
     *("instruction", "goal", "mission", "utterance"),
     *("task_description", "prompt", "text"),
 )
-SCORE_KEYS = (*api.SUCCESS_KEYS, "score")
 SCORE_METHODS = ("judge", "evaluate")
 EXPERT_KEYS = ("oracle_action", "expert_action")
-"""The conventional names of instructions, scores, scoring methods and experts."""
+"""The conventional names of instructions, scoring methods and experts."""
 VOCAB_SIZE = 1024
 INSTRUCTION_TOKENS = 32
 INSTRUCTION_CHARACTERS = 1000
