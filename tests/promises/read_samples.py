@@ -21,9 +21,11 @@ import sys
 import tarfile
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import jax
 import numpy as np
@@ -55,6 +57,20 @@ ACCUMULATED_ARGV = f"""gpt_tiny --out runs/accumulated {_SHORT} --steps 45
 LOCAL_STEPS_ARGV = f"""gpt_gossip --out runs/gossip {_SHORT} --steps 24
  --optimizer.inner-steps 4 --optimizer.inner.lr 0.02 --optimizer.inner.warmup 5
  --optimizer.inner.schedule constant""".split()
+FINETUNE_ARGV = f"""finetune_hf --out runs/finetune {_LOGGED} --init.path base
+ --epochs 2 --batch-size 8 --seq-len 64 --optimizer.lr 0.003 --data.corpus chats.jsonl
+ --data.cache chat_tokens --data.eval-fraction 0.2 --health.no-monitor""".split()
+LORA_ARGV = f"""finetune_hf --out runs/lora {_LOGGED} --init.path runs/base --steps 12
+ --lora.rank 2 --batch-size 8 --seq-len 16 --optimizer.lr 0.01 --data.corpus texts
+ --data.cache tokens --data.eval-fraction 0.2 --health.no-monitor""".split()
+REPLICA_FLAGS = {
+    "gossip": "",
+    "local_steps": "--optimizer.inner-steps 4",
+    "drift": "--optimizer.correct-drift",
+    "drift_local_steps": "--optimizer.correct-drift --optimizer.inner-steps 4",
+    "diloco": "--optimizer.inner-steps 4",
+}
+"""The trainer's flags for each method of format 9."""
 SUPERVISED_COMMAND = "python", "job.py"
 
 
@@ -370,8 +386,8 @@ def read_chat() -> dict[str, Any]:
 def read_island() -> dict[str, Any]:
     """Returns a killed island's lease and weights, and the result of resuming it.
 
-    Islands pair only if version, fingerprint and key in their leases are equal, so the
-    resumed island's must be the stored ones.
+    Islands pair only if version, fingerprint and key in their leases are equal, so it
+    returns those of the stored lease and of the resumed island's.
     """
     from jaxlab import training
     from jaxlab.islands.membership import leases
@@ -842,11 +858,11 @@ def repeat_command(argv: list[str], *tags: str) -> dict[str, Any]:
     return values
 
 
-def resume_from_cache() -> dict[str, Any]:
-    """Resumes the packed run with its token cache, which gets no further entry."""
+def resume_from_cache(argv: list[str]) -> dict[str, Any]:
+    """Resumes a fine-tune with its token cache, which gets no further entry."""
     (stored,) = Path("chat_tokens").glob("chats-*")
     stored = relocate_tokens(stored, Path("chats.jsonl").resolve(), "base")
-    values = {"tokens": read_tokens(stored)} | repeat_command(PACKED_ARGV)
+    values = {"tokens": read_tokens(stored)} | repeat_command(argv)
     entries = list(Path("chat_tokens").glob("*/meta.json"))
     return values | {"cache entries": len(entries)}
 
@@ -1118,23 +1134,23 @@ def read_continued_study() -> dict[str, Any]:
 
 
 def rerun_study(folder: str, *argv: str) -> dict[str, Any]:
-    """Runs a command without the earlier study; returns the results in `folder`."""
-    shutil.rmtree("studies/first")
+    """Runs a command without any earlier study; returns the results in `folder`."""
+    shutil.rmtree("studies/first", ignore_errors=True)
     copy_package()
     process = run_research(*argv)
     assert process.returncode == 0, process.stdout
     return read_results(folder)
 
 
-def read_book() -> dict[str, Any]:
+def read_uncached(argv: list[str]) -> dict[str, Any]:
     """Scores and resumes a run, each without a token cache; returns its tokens too."""
     from jaxlab import data, training
 
-    trained = training.load_trained("runs/book")
+    trained = training.load_trained(argv[argv.index("--out") + 1])
     loss, targets, size = training.held_out_loss(trained, trained.run.data.corpus)
     values = {"score": {"loss": loss, "targets": targets, "bytes": size}}
     shutil.rmtree("tokens")
-    values |= repeat_command(BOOK_ARGV, "train/epoch")
+    values |= repeat_command(argv, "train/epoch")
     (meta,) = Path("tokens").glob("*/meta.json")
     tokens = data.open_tokens(meta.parent, verify=True)
     values["tokenizer"] = tokens.tokenizer.fingerprint
@@ -1273,6 +1289,135 @@ def score(folder: str) -> dict[str, Any]:
     }
 
 
+def read_finetune() -> dict[str, Any]:
+    """Scores and resumes a fine-tune without its cache; returns the new tokens too."""
+    shutil.rmtree("chat_tokens")
+    values = {"score": score("runs/finetune")}
+    shutil.rmtree("chat_tokens")
+    values |= repeat_command(FINETUNE_ARGV, "train/epoch")
+    (meta,) = Path("chat_tokens").glob("*/meta.json")
+    return values | {"tokens": read_tokens(meta.parent)}
+
+
+def relocate_run(folder: Path) -> None:
+    """Points a run's JSON files at its base, which has moved here with it."""
+    original = json.loads((folder / "versions.json").read_text())["directory"]
+    for path in folder.glob("*.json"):
+        path.write_text(path.read_text().replace(original, os.getcwd()))
+
+
+def read_lora_on_run() -> dict[str, Any]:
+    """Scores and resumes a LoRA run whose base is another run's checkpoint."""
+    from jaxlab import training
+
+    relocate_run(Path("runs/lora"))
+    _, adapters = training.load_trainable("runs/lora")
+    values = {"adapters": checksum(adapters), "score": score("runs/lora")}
+    values |= repeat_command(LORA_ARGV)
+    del values["weights"]  # merged ones, which depend on a matmul's rounding
+    del values["score"]["weights"]
+    return values
+
+
+def make_corpus_argv(corpus: str) -> list[str]:
+    """Returns the arguments of `jaxlab train` for a short run on a corpus."""
+    return f"""gpt_tiny --out runs/corpus {_SHORT} --steps 12 --data.corpus {corpus}
+     --optimizer.lr 0.02 --optimizer.warmup 2 --health.no-monitor""".split()
+
+
+def make_replicas_argv(method: str) -> list[str]:
+    """Returns the arguments of `jaxlab train` for a method of `REPLICA_FLAGS`."""
+    name = "gpt_diloco" if method == "diloco" else "gpt_gossip"
+    return f"""{name} --out runs/replicas {_SHORT} --steps 24 {REPLICA_FLAGS[method]}
+     --mesh.replica 4 --mesh.data 2 --optimizer.inner.lr 0.02 --optimizer.inner.warmup 5
+     --optimizer.inner.schedule constant --health.no-monitor""".split()
+
+
+def resume_replicas(method: str) -> dict[str, Any]:
+    """Finishes the trainer's run with a method of `REPLICA_FLAGS`."""
+    values = repeat_command(make_replicas_argv(method), "noloco/replica_std")
+    if method == "gossip":  # quantizing every step amplifies a compiler's rounding
+        del values["noloco/replica_std"][4:]
+    return values
+
+
+def train_replicas(method: str, steps: int) -> dict[str, Any]:
+    """Runs or resumes a user's loop; returns its replicas' weights before and after."""
+    import jax.numpy as jnp
+    import optax
+
+    from jaxlab import checkpoint, optim
+
+    wrap = optim.diloco if method == "diloco" else optim.compressed_gossip
+    inner_steps = 1 if method in ("gossip", "drift") else 4
+    tx = wrap(optax.adamw(3e-2), axis_size=4, inner_steps=inner_steps)
+    if method.startswith("drift"):
+        tx = optax.chain(optim.correct_drift(axis_size=4), tx)
+
+    def train_step(params, opt_state, x):
+        grads = jax.grad(lambda w: jnp.mean((x @ w - 1) ** 2))(params)
+        updates, opt_state = tx.update(grads, opt_state, params)
+        return optax.apply_updates(params, updates), opt_state
+
+    step = optim.replicate_step(train_step, 4)
+    state = jnp.ones(4), tx.init(jnp.ones(4))
+    state, start, save = checkpoint.resume(f"loops/{method}", state)
+    restored = jax.tree.map(np.array, jax.tree.leaves(state[0]))
+    for number in range(start, steps):
+        batch = np.random.default_rng(number).normal(size=(16, 4)).astype(np.float32)
+        state = jax.block_until_ready(step(*state, batch))
+    save(steps, state)
+    save.wait()
+    return {
+        "from": start,
+        "restored": restored[0].tolist(),
+        "trained": optim.merge_replicas(state[0]).tolist(),
+    }
+
+
+def read_stored_comparisons() -> dict[str, Any]:
+    """Returns the verification and the tries of each study that `compare` has made."""
+    studies = sorted(Path("project/.git/jaxlab-compare/studies").iterdir())
+    return {study.name: read_verbs_study(str(study)) for study in studies}
+
+
+def compare_further() -> dict[str, Any]:
+    """Makes a further comparison, which gets the alpha that the stored ones left."""
+    from jaxlab.research import verbs
+
+    result = verbs.compare("base", "quarter", config="project/fit.toml", seeds=2)
+    return {name: result[name] for name in ("verdict", "alpha", "alpha_left")}
+
+
+def list_replay(folder: str) -> list[tuple[str, str]]:
+    """Returns the source and the actions of each success that a run replays."""
+    from jaxlab.rl.data_manager import replay_index
+    from jaxlab.rl.data_manager.store import Store
+
+    with Store(folder) as store:
+        entries = replay_index.list_entries(store)
+        return sorted((x.source, checksum(store.load(x).tokens)) for x in entries)
+
+
+def read_web_agent() -> dict[str, Any]:
+    """Returns `read_element_agent`'s values, and the successes for replay."""
+    values = read_element_agent("runs/form", temperature=5.0)
+    return values | {"replay": list_replay("runs/form")}
+
+
+def resume_web_agent() -> dict[str, Any]:
+    """Trains for one more update; returns the steps, and the successes that it lost."""
+    stored = list_replay("runs/form")
+    with (
+        serve_folder("form") as url,
+        mock.patch.dict(os.environ, FORM_URL=url),
+        mock.patch.object(sys, "path", [os.getcwd(), *sys.path]),  # has `signup`
+    ):
+        values = resume_agent("runs/form")
+    lost = Counter(stored) - Counter(list_replay("runs/form"))
+    return values | {"lost successes": lost.total()}
+
+
 READERS = {
     "v1": {
         "text": lambda: {
@@ -1367,7 +1512,7 @@ READERS = {
     "v7": {
         # The corpus has moved, so it is tokenized and split again.
         "packed": lambda: repeat_command(PACKED_ARGV),
-        "packed.cached": resume_from_cache,
+        "packed.cached": lambda: resume_from_cache(PACKED_ARGV),
         "recipe": lambda: repeat_command(RECIPE_ARGV),
         "gossip": lambda: {
             "run": repeat_command(GOSSIP_ARGV),
@@ -1394,7 +1539,7 @@ READERS = {
         ),
     },
     "v8": {
-        "book": read_book,
+        "book": lambda: read_uncached(BOOK_ARGV),
         "accumulated": read_accumulated,
         "gossip": lambda: {
             "run": repeat_command(LOCAL_STEPS_ARGV, "noloco/replica_std"),
@@ -1408,8 +1553,30 @@ READERS = {
         "comparisons": read_comparisons,
     },
     "v9": {
+        "finetune": read_finetune,
+        "finetune.cached": lambda: resume_from_cache(FINETUNE_ARGV),
+        "lora": read_lora_on_run,
+        "utf16": lambda: read_uncached(make_corpus_argv("utf16")),
+        "semicolons": lambda: read_uncached(make_corpus_argv("table.csv")),
+        "duplicates": lambda: read_uncached(make_corpus_argv("copies")),
+        **{x: functools.partial(resume_replicas, x) for x in REPLICA_FLAGS},
+        "loops": lambda: {x: train_replicas(x, steps=24) for x in REPLICA_FLAGS},
         "island": lambda: score("runs/b"),
         "island.resumed": read_island,
+        "health": read_restarting_job,
+        "tries": read_git_study,
+        "agents_study": lambda: {
+            "study": read_study("studies/finished"),
+            "paper": read_results("studies/finished"),
+        },
+        "agents_study.resumed": lambda: rerun_study(
+            "studies/stopped", "resume", "studies/stopped", "--budget=turns=400"
+        ),
+        "comparisons": read_stored_comparisons,
+        "comparisons.further": compare_further,
+        "form": read_web_agent,
+        "form.acted": act_on_form,
+        "form.resumed": resume_web_agent,
     },
 }
 """By format version and sample name; NAME.SUFFIX is another reader of NAME."""

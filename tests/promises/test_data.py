@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from jaxlab.islands.membership.leases import PROTOCOL_VERSION
 from jaxlab.research.patching import sandbox
 from tests.promises import read_samples
 from tests.research.support.shortcuts import take_shortcuts
@@ -52,7 +53,12 @@ MARKS = {
     "postgres.resumed": POSTGRES_MARKS,
     "declining.acted": (pytest.mark.slow, needs_browser),
     "form.acted": (pytest.mark.slow, needs_browser),
+    "form.resumed": (pytest.mark.slow, needs_browser),
+    "tries": (pytest.mark.slow, pytest.mark.requires("git")),
+    "agents_study": (pytest.mark.slow, pytest.mark.requires("git")),
+    "agents_study.resumed": (pytest.mark.slow, pytest.mark.requires("git")),
     "comparisons": (pytest.mark.slow, pytest.mark.requires("git")),
+    "comparisons.further": (pytest.mark.slow, pytest.mark.requires("git")),
     "continued_study": (pytest.mark.slow, pytest.mark.requires("git")),
     "continued_study.replayed": (pytest.mark.slow, pytest.mark.requires("git")),
     "continued_study.resumed": (pytest.mark.slow, pytest.mark.requires("git")),
@@ -89,6 +95,20 @@ def read_claim(text):
     return re.findall(r"lower|higher|better|worse|[−+<]?\d[\d.]*", text)
 
 
+def migrate_island(recorded):
+    """Changes an island's recorded values to those of one that resumes by streaming.
+
+    A lease no longer has the six fields of rounds. The resumed island has its group's
+    key, today's protocol, and the fingerprint that the streaming samples recorded.
+    """
+    lease = recorded["lease"]
+    recorded["lease"] = lease[:9] + lease[14:16] + lease[17:]
+    ((_, _, key),) = recorded["identities"]
+    streaming = json.loads((SAMPLES / "v7/island.json").read_text())
+    ((_, fingerprint, _),) = streaming["identities"]
+    recorded["identities"].append([PROTOCOL_VERSION, fingerprint, key])
+
+
 def find_differences(old, new, path=""):
     """Yields where two JSON values differ by more than a compiler's rounding."""
     if isinstance(old, dict) and isinstance(new, dict):
@@ -121,6 +141,8 @@ def test_sample_matches_recorded_values(extract, request, version, sample):
         for episode in recorded["agent"]["episodes"]:
             if episode[-2:] == [8, "limit"]:
                 episode[-2] = 2
+    if "lease" in recorded:
+        migrate_island(recorded)
     with fork_processes():
         values = read_samples.read(version, sample)
     if (version, sample) == ("v1", "study"):
@@ -161,7 +183,7 @@ def test_token_cache_is_reused(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", ["v1", "v7", "v8"])
+@pytest.mark.parametrize("version", ["v1", "v7", "v8", "v9"])
 def test_supervisor_resumes_in_stored_folder(extract, version):
     """It keeps the keys that running agents hold, the events and the earlier logs."""
     extract(version, "health")
