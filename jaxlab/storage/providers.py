@@ -22,10 +22,6 @@ class CredentialsError(Exception):
     """There are no credentials, or they could not be renewed."""
 
 
-class _Resolved(Exception):
-    """Carries a request's URL out of botocore before the request is sent."""
-
-
 def open_provider(scheme: str, bucket: str) -> Provider:
     """Reads the environment and the configuration files anew."""
     return _open_s3(bucket) if scheme == "s3" else _open_gcs()
@@ -76,19 +72,14 @@ def _locate_s3(session: Any, bucket: str) -> dict[str, Any]:
             "like us-east-1"
         ) from None
 
-    def intercept(params: dict[str, Any], **_: Any) -> None:
-        raise _Resolved(params["url"])
-
     # With this variable of obstore's, a custom endpoint already names the bucket.
     is_complete = _is_set("AWS_VIRTUAL_HOSTED_STYLE_REQUEST") and not re.match(
         r"https://s3[.-].*amazonaws\.com", url
     )
     if bucket and not is_complete:
-        client.meta.events.register("before-call.s3", intercept)
-        try:
-            client.head_bucket(Bucket=bucket)
-        except _Resolved as resolved:
-            url = str(resolved)
+        # The style is already resolved; with another here, the URL lacks the region.
+        client.meta.config.s3 = {"addressing_style": "virtual"}
+        url = client.generate_presigned_url("head_bucket", {"Bucket": bucket})
     location = {"endpoint": url.rstrip("/"), "region": region}
     if url.startswith("https") and (bundle := session.get_config_variable("ca_bundle")):
         try:

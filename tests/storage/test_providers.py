@@ -67,6 +67,7 @@ def make_profile(key, rest=""):
     [
         ("", "https://runs.s3.eu-west-1.amazonaws.com"),
         ("s3=\n addressing_style=path", "https://s3.eu-west-1.amazonaws.com/runs"),
+        ("use_fips_endpoint=true", "https://runs.s3-fips.eu-west-1.amazonaws.com"),
         ("endpoint_url=https://s.test/", "https://s.test/runs"),
         (
             "endpoint_url=https://s.test\ns3=\n addressing_style=virtual",
