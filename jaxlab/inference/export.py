@@ -2,30 +2,32 @@
 
 import contextlib
 import dataclasses
+from functools import partial
 from pathlib import Path
-from typing import cast
+from typing import Any, cast
+
+import jax
+import numpy as np
 
 from jaxlab import config
 from jaxlab.data import hub
 from jaxlab.data.tokenizer import Tokenizer, load_tokenizer, to_hf_tokenizer
 from jaxlab.errors import UserError
 from jaxlab.inference.export_options import Export
+from jaxlab.inference.rounding import describe_rounding
 from jaxlab.models.gpt_sizes import ADJUSTABLE_FIELDS
 from jaxlab.models.hf import base_files, peft_export
 from jaxlab.models.hf import export as hf_export
 from jaxlab.models.hf.base_model import BaseModel, find_origin, inspect_model, read_base
-from jaxlab.models.hf.config import EXECUTION_FIELDS, is_checkpoint, load_config
+from jaxlab.models.hf.config import is_checkpoint, load_config
+from jaxlab.models.hf.weight_map import get_tensor_mapping
 from jaxlab.rl.config import RLRun, VLMPolicy
 from jaxlab.storage import AnyPath
 from jaxlab.system.logs import Sink
 from jaxlab.training import saved_run
 from jaxlab.training.inputs.overrides import list_overridden
-from jaxlab.training.trained import load_trainable, load_trained
-
-ROUNDING_WARNING = (
-    "merging into bfloat16 can round away much of a short LoRA run's update; "
-    "--dtype float32 or --adapter keeps all of it"
-)
+from jaxlab.training.restore import RestoredWeights
+from jaxlab.training.trained import load_trainable, restore_run
 
 
 def load_exportable_run(folder: str | Path, code: str | None) -> config.Run | RLRun:
@@ -57,19 +59,15 @@ def export_language_model(options: Export, run: config.Run, warn: Sink) -> None:
     Args:
         options: what to export, and where; its `step` is a number or None.
         run: from `load_exportable_run`.
-        warn: receives a message for each thing that the export loses.
+        warn: receives a message for each limit of the export.
+
+    Raises:
+        UserError: transformers or peft would load another model than the run's.
     """
     base = read_base(options.run, run.init.path, run.out, options.base)
     if options.adapter and run.lora.rank and _has_run_as_base(options, run):
-        if options.base and is_checkpoint(options.base):
-            _check_exported_base(options, run)
-            options = dataclasses.replace(options, base=None)
-        else:
-            warn(
-                f"the adapter's base is the jaxlab run {run.init.path}, which peft "
-                f"cannot load; export that run with --step {run.init.revision} --dtype "
-                "float32 and pass the folder as --base, or export the whole model"
-            )
+        _check_exported_base(options, run)
+        options = dataclasses.replace(options, base=None)
     if options.base and base.spec:
         if "frozen" not in saved_run.stored_description(options.run):
             # The run has all of its language model, so no restore verifies the base.
@@ -107,20 +105,24 @@ def _has_run_as_base(options: Export, run: config.Run) -> bool:
 
 
 def _check_exported_base(options: Export, run: config.Run) -> None:
-    """Raises `UserError` if `--base` has another architecture than the run's model.
+    """Raises `UserError` unless `--base` is the export of the run's base, a run too."""
+    remedy = f"export {run.init.path} with --step {run.init.revision}"
+    if not (options.base and is_checkpoint(options.base)):
+        raise UserError(
+            f"the adapter's base is a jaxlab run, which peft cannot load; {remedy} and "
+            "pass the folder as --base, or export the whole model"
+        )
+    _check_same_settings(run, options.base, "an adapter", remedy)
+    run, restored = restore_run(options.run, options.code, options.step, frozen=False)
+    frozen = dict(
+        jax.tree.leaves_with_path(restored.map_base(run.init, lambda _, x: x))
+    )
 
-    This is for a run whose base model is itself a jaxlab run. `--base` must then be the
-    Hugging Face export of that earlier run. The execution fields, the vocabulary size
-    and the fields that the run overrides may differ.
-    """
-    assert options.base
-    free = *EXECUTION_FIELDS, "vocab", *list_overridden(run)
-    for field, value in vars(load_config(options.base)).items():
-        if field not in free and value != getattr(run.model, field):
-            raise UserError(
-                f"--base {options.base} has {field} {value}, and the run "
-                f"{getattr(run.model, field)}; pass the export of {run.init.path}"
-            )
+    def check(path: jax.tree_util.KeyPath, x: jax.Array) -> None:
+        if not np.allclose(x, frozen[path], atol=1e-6):  # some norms are stored less 1
+            raise UserError(f"--base {options.base} has other weights; {remedy}")
+
+    restored.map_base(config.Init(options.base), check)
 
 
 def _check_moved_base(options: Export, run: config.Run, base: BaseModel) -> None:
@@ -133,14 +135,17 @@ def _check_moved_base(options: Export, run: config.Run, base: BaseModel) -> None
         )
 
 
-def _check_same_settings(model: config.GPT, multimodal: config.GPT) -> None:
+def _check_same_settings(
+    run: config.Run, base: str | AnyPath, kind: str, remedy: str
+) -> None:
     """Raises `UserError` if the base's config.json would describe another model."""
+    model = cast(config.GPT, run.model).resolved(vocab=0)
+    stored = load_config(base)
     for name in ADJUSTABLE_FIELDS:
-        if getattr(model, name) != getattr(multimodal, name):
+        if getattr(model, name) != getattr(stored, name):
             raise UserError(
-                f"model.{name} is {getattr(model, name)}, but an export with the "
-                f"vision encoder keeps the base model's {getattr(multimodal, name)}; "
-                "pass --text-only"
+                f"model.{name} is {getattr(model, name)}, but {kind} keeps the base "
+                f"model's {getattr(stored, name)}; {remedy}"
             )
 
 
@@ -151,16 +156,13 @@ def _write_adapter(
     run, tuned = load_trainable(options.run, options.code, options.base, options.step)
     model = cast(config.GPT, config.resolve_model(run.model, tokenizer.vocab_size))
     tensors, adapter_config = peft_export.convert_adapters(model, tuned, base)
+    if not base.spec:
+        raise UserError("an adapter needs a pretrained base; export the whole model")
+    if list_overridden(run).intersection(ADJUSTABLE_FIELDS):
+        _check_same_settings(run, base.spec, "an adapter", "export the whole model")
     peft_export.write_adapter(target, tensors, adapter_config)
     if message := peft_export.find_vllm_obstacle(adapter_config):
         warn(message)
-    for name in sorted(list_overridden(run).intersection(ADJUSTABLE_FIELDS)):
-        warn(
-            f"an adapter cannot hold model.{name} {getattr(model, name)}; set that in "
-            "the base model's config when you load it, or export the whole model"
-        )
-    if not base.spec:
-        warn("the run began with random weights, so the adapter names no base model")
     return _fetch_origin(base, run, warn, with_weights=False)
 
 
@@ -168,18 +170,13 @@ def _write_model(
     target: Path, options: Export, base: BaseModel, tokenizer: Tokenizer, warn: Sink
 ) -> AnyPath | None:
     """Writes the weights and config.json; returns the result of `_fetch_origin`."""
-    run, model, params, *_ = load_trained(
-        options.run, options.code, options.base, sharded=True, step=options.step
+    run, restored = restore_run(
+        options.run, options.code, options.step, base=options.base, sharded=True
     )
-    model = cast(config.GPT, model)  # see load_exportable_run
-    dtype = options.dtype
-    if dtype == "auto":
-        dtypes = {model.dtype, base.config.get("dtype"), base.config.get("torch_dtype")}
-        dtype = "bfloat16" if "bfloat16" in dtypes else "float32"
-        if dtype == "bfloat16" and run.lora.rank:
-            warn(ROUNDING_WARNING)
+    model = cast(config.GPT, restored.program.run.model)  # see load_exportable_run
+    params = restored.merge()
     settings = {
-        "dtype": dtype,
+        "dtype": "float32" if options.dtype == "auto" else options.dtype,
         "context": max(run.seq_len, base.context),
         "max_shard_size": int(options.shard_size * 1e9),
     }
@@ -187,7 +184,8 @@ def _write_model(
     with_vision = bool(base.multimodal_architecture) and not options.text_only
     origin = _fetch_origin(base, run, warn, with_weights=with_vision)
     if origin is not None and with_vision:
-        _check_same_settings(model, load_config(origin))
+        kind = "an export with the vision encoder"
+        _check_same_settings(run, origin, kind, "pass --text-only")
         base_files.write_multimodal(target, model, params, origin, **settings)
     else:
         # transformers also chooses the tokenizer's class by the architecture.
@@ -195,24 +193,47 @@ def _write_model(
         hf_export.write_model(
             target, model, params, tokenizer, preferred=preferred, **settings
         )
+    if options.dtype == "bfloat16":
+        warn(_describe_rounding(restored, params, base))
     return origin
+
+
+def _describe_rounding(restored: RestoredWeights, params: Any, base: BaseModel) -> str:
+    """Returns a line on how much of the run's update bfloat16 loses."""
+    program = restored.program
+    init = program.run.init  # where the restore has found any frozen weights
+    if program.abstract.frozen is None and base.path:
+        init = config.Init(base.path, init.revision)
+    map_base = partial(restored.map_base, init)
+    if init.path is None:  # all of each weight was learned
+        zeros = jax.tree.map(lambda _: 0, params)
+        map_base = partial(jax.tree.map_with_path, tree=zeros)
+    mapping_fn = partial(get_tensor_mapping, model=cast(config.GPT, program.run.model))
+    try:
+        return describe_rounding(params, map_base, mapping_fn, "bfloat16")
+    except UserError as error:
+        return f"cannot measure how much of the update bfloat16 rounds away: {error}"
 
 
 def _fetch_origin(
     base: BaseModel, run: config.Run, warn: Sink, *, with_weights: bool
 ) -> AnyPath | None:
-    """Returns the folder of the pretrained model, and warns if it is unavailable."""
-    if not base.config and not base.missing:  # trained from scratch
+    """Returns the folder of the pretrained model; None if the export can do without.
+
+    Raises:
+        UserError: it is unavailable, and has the stop tokens or the vision encoder.
+    """
+    reason = "it has moved or changed; pass its folder as --base"
+    if base.missing:
+        raise UserError(f"the export needs the stop tokens of {base.spec}: {reason}")
+    if not base.config:  # trained from scratch
         return None
-    candidates = []
-    if not base.missing:
-        candidates.append(base)
-        if not base.name:
-            # A base that moved together with the run is where the config now points.
-            candidates.append(base._replace(path=run.init.path))
+    candidates = [base]
+    if not base.name:
+        # A base that moved together with the run is where the config now points.
+        candidates.append(base._replace(path=run.init.path))
 
     spec = base.spec
-    reason = "it has moved or changed; pass its folder as --base"
     for candidate in candidates:
         try:
             spec = find_origin(candidate).spec
@@ -222,16 +243,12 @@ def _fetch_origin(
         except UserError as error:
             reason = str(error)
 
-    lost = []
-    if base.missing:
-        lost += ["context length", "stop tokens"]
     if with_weights:
-        lost.append("vision encoder")
-    lost.append("processor")
-    warn(
-        f"the export lacks the {', '.join(lost)} and further tokenizer files of the "
-        f"base model {spec}: {reason}"
-    )
+        raise UserError(
+            f"unless you pass --text-only, the export needs the vision encoder of "
+            f"{spec}: {reason}"
+        )
+    warn(f"the export lacks the license and other tokenizer files of {spec}: {reason}")
     return None
 
 

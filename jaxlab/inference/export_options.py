@@ -21,9 +21,8 @@ class Export:
     folder: Annotated[str | Path, tyro.conf.Positional, tyro.conf.arg(metavar="FOLDER")]
     """output folder or bucket URL, new or empty"""
     dtype: Literal["auto", "float32", "bfloat16"] = "auto"
-    """dtype of the weights; auto: bfloat16 if that is the compute dtype or the dtype of
-    a language model's base checkpoint, else float32
-    """
+    """dtype of the merged weights; auto: float32, which is exact; bfloat16 halves the
+    size, and prints how much of the update that rounds away"""
     shard_size: float = 5.0
     """maximum size of a weights file, in GB"""
     adapter: bool = False

@@ -2,11 +2,12 @@
 
 import contextlib
 import dataclasses
+from functools import partial
 from typing import cast
 
 from jaxlab.errors import UserError
-from jaxlab.inference.export import ROUNDING_WARNING
 from jaxlab.inference.export_options import Export
+from jaxlab.inference.rounding import describe_rounding
 from jaxlab.models.hf.config import is_checkpoint
 from jaxlab.models.vlm import hf_checkpoint, peft_export
 from jaxlab.rl.config import RLRun, VLMPolicy
@@ -37,21 +38,21 @@ def export_policy(options: Export, run: RLRun, warn: Sink) -> None:
         peft_export.save_adapter(options.folder, checkpoint, card, warn)
         return
 
-    dtype = options.dtype
-    if dtype == "auto":
-        dtype = sizes.dtype
-        if dtype == "bfloat16" and sizes.lora.rank:
-            warn(ROUNDING_WARNING)
     hf_checkpoint.save(
         options.folder,
         checkpoint.model,
         checkpoint.params,
         base,
-        dtype=dtype,
+        dtype="float32" if options.dtype == "auto" else options.dtype,
         max_shard_size=int(options.shard_size * 1e9),
         image_config=checkpoint.image_config,
         card=card,
     )
+    if options.dtype == "bfloat16":
+        params = hf_checkpoint.merge_adapters(checkpoint.params)
+        map_base = partial(hf_checkpoint.read_params, base, checkpoint.model)
+        mapping_fn = partial(hf_checkpoint.get_export_mapping, model=checkpoint.model)
+        warn(describe_rounding(params, map_base, mapping_fn, options.dtype))
 
 
 def _format_card(checkpoint: hf_checkpoint.Checkpoint, run: RLRun, step: int) -> str:

@@ -239,7 +239,8 @@ def initial_state(program: Program) -> State:
     """
     if program.run.init.path is None:
         return program.init()
-    weights = _load_init_weights(program, lora.to_storage)
+    has_frozen = program.abstract.frozen is not None
+    weights = _load_init_weights(program, lora.to_storage if has_frozen else None)
     if program.run.init.adapter is None:
         return program.from_params(weights)
     return _start_from_adapter(program, weights)
@@ -270,11 +271,12 @@ def _start_from_adapter(program: Program, weights: chex.ArrayTree) -> State:
     )
 
 
-def _load_init_weights(program: Program, convert: Callable[..., Any]) -> chex.ArrayTree:
+def _load_init_weights(
+    program: Program, convert: Callable[..., Any] | None
+) -> chex.ArrayTree:
     """Loads `init.path`, converting each weight as soon as it has been read."""
     run = program.run
-    has_frozen = program.abstract.frozen is not None
-    transform = partial(convert, program.tuning) if has_frozen else None
+    transform = None if convert is None else partial(convert, program.tuning)
     if saved_run.is_run(run.init.path):
         weights = _read_run(program, run.init, RestoredWeights.merge, True)
         return saved_run.fit_weights(weights, program.weight_shapes, transform)
@@ -383,6 +385,15 @@ class RestoredWeights(NamedTuple):
         flat = tuning.tree.flatten_up_to(self.program.weights(self.state))
         named = zip(tuning.roles, flat, strict=True)
         return {name: x for name, x in named if x is not None}
+
+    def map_base(self, init: config.Init, fn: Callable[[KeyPath, Any], Any]) -> Any:
+        """Loads a base model as the run does, and maps `fn(path, weight)` over it."""
+
+        def convert(plan: lora.TuningPlan, path: KeyPath, x: jax.Array) -> object:
+            return fn(path, materialize(lora.to_storage(plan, path, x)))
+
+        run = dataclasses.replace(self.program.run, init=init)
+        return _load_init_weights(self.program._replace(run=run), convert)
 
 
 def restore_weights(

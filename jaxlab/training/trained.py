@@ -72,7 +72,7 @@ def load_trained(
         >>> training.load_trained("run").step
         1
     """
-    run, restored = _restore_run(folder, code, step, base=base, sharded=sharded)
+    run, restored = restore_run(folder, code, step, base=base, sharded=sharded)
     model = restored.program.run.model
     params = restored.merge()
     return TrainedModel(run, model, params, restored.tokenizer, restored.step)
@@ -92,11 +92,11 @@ def load_trainable(
         The config, and by weight name a `LowRank` for each adapted matrix, an array
         for each trained weight, and the `TokenRows` of `trainable_tokens`.
     """
-    run, restored = _restore_run(folder, code, step, base=base, frozen=False)
+    run, restored = restore_run(folder, code, step, base=base, frozen=False)
     return run, restored.list_trainable()
 
 
-def _restore_run(
+def restore_run(
     folder: str | AnyPath,
     code: str | Path | None,
     step: int | Literal["best"] | None,

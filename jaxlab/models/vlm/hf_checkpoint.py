@@ -111,7 +111,7 @@ def save(
     params: optax.Params,
     base: str | AnyPath | None = None,
     *,
-    dtype: Literal["float32", "bfloat16"] = "bfloat16",
+    dtype: Literal["float32", "bfloat16"] = "float32",
     context: int = 32768,
     max_shard_size: int = 5_000_000_000,
     image_config: ImageConfig | None = None,
@@ -164,6 +164,7 @@ def _inherit_config(base: AnyPath, config: dict[str, Any]) -> None:
     base_config = read_json_object(base / "config.json")
     text = base_config.get("text_config") or base_config
     vision = read_section(base_config, base, "vision_config")
+    vision = {k: x for k, x in vision.items() if k not in ("dtype", "torch_dtype")}
     config["vision_config"] = vision | config["vision_config"]
     for field, value in base_config.items():
         if field.endswith("_token_id"):

@@ -1,9 +1,11 @@
 """Exported runs load in transformers and generate the same text there."""
 
 import json
+import re
 import shutil
 from pathlib import Path
 
+import jax
 import numpy as np
 import pytest
 
@@ -15,9 +17,16 @@ from jaxlab.data.tokenizer import byte_tokenizer, load_tokenizer
 from jaxlab.errors import UserError
 from jaxlab.models import hf
 from jaxlab.train import train
+from jaxlab.training import load_trained
 from tests.data.support.tokenizers import llama_2, llama_3
-from tests.models.support.gpt import make_model
-from tests.models.support.hf import SHAPE, export_adapter, reply, write_conversations
+from tests.models.support.gpt import forward, make_model, tokens
+from tests.models.support.hf import (
+    SHAPE,
+    export_adapter,
+    reply,
+    torch_logits,
+    write_conversations,
+)
 from tests.support.hub_server import forget_revisions
 from tests.support.hub_server import mock_hub as mock_hub
 from tests.support.runs import tiny
@@ -146,7 +155,7 @@ def test_invalid_exports_raise_before_writing(run, exported, tmp_path):
     assert "has no adapters" in export_error(run, tmp_path / "new", "--adapter")
 
 
-def fine_tune(tmp_path, base, **fields):
+def fine_tune(tmp_path, base, rank=4, lr=3e-3, **fields):
     """Trains LoRA adapters too briefly to change the answer; returns the run folder."""
     talks = write_conversations(tmp_path / "a.jsonl")
     run_config = tiny(
@@ -155,9 +164,9 @@ def fine_tune(tmp_path, base, **fields):
         seq_len=64,
         init=config.Init(base),
         model=config.GPT(scan=True),
-        lora=config.LoRA(rank=4),
+        lora=config.LoRA(rank),
         data=config.Data(talks, "init", cache=str(tmp_path / "c")),
-        optimizer=config.AdamW(lr=3e-3, warmup=0),
+        optimizer=config.AdamW(lr=lr, warmup=0),
         evaluate=config.Evaluate(every=0, batches=1),
         checkpoint=config.Checkpoint(every=0),
         **fields,
@@ -250,8 +259,53 @@ def test_hub_model_with_added_tokens(exported, mock_hub, tmp_path, monkeypatch, 
 
 
 @pytest.mark.slow
+@pytest.mark.requires("transformers")
+@pytest.mark.parametrize("rank", [0, 4], ids=["full", "lora"])
+def test_export_keeps_an_update_that_bfloat16_would_lose(tmp_path, capsys, rank):
+    import torch
+    import transformers
+
+    base = tmp_path / "base"
+    tokenizer = load_tokenizer(llama_2(tmp_path))
+    model, params = make_model(SHAPE.resolved(tokenizer.vocab_size))
+    hf.save(base, model, params, tokenizer, dtype="bfloat16")
+    out = fine_tune(tmp_path, str(base), rank, lr=1e-4, steps=3)
+    run_command(["export", out, str(tmp_path / "default")])
+    assert "rounding" not in capsys.readouterr().err
+    run_command(["export", out, str(tmp_path / "half"), "--dtype", "bfloat16"])
+    printed = re.findall(r"([\d.]+)%", capsys.readouterr().err)
+
+    load = transformers.AutoModelForCausalLM.from_pretrained
+    before, exact, rounded = (load(tmp_path / x) for x in ("base", "default", "half"))
+    assert (exact.dtype, rounded.dtype) == (torch.float32, torch.bfloat16)
+    trained = load_trained(out, sharded=True)  # so the merge sums in the same order
+    _, exported = hf.load_params(tmp_path / "default", trained.model)
+    jax.tree.map(np.testing.assert_array_equal, exported, trained.params)
+    ids = tokens(2, 12) % tokenizer.vocab_size
+    expected = forward(trained.model)({"params": jax.device_get(trained.params)}, ids)
+    np.testing.assert_allclose(torch_logits(exact, ids), expected, atol=1e-4)
+
+    def flatten(model):
+        return torch.cat([x.detach().double().flatten() for x in model.parameters()])
+
+    update = flatten(exact) - flatten(before)
+    kept = flatten(rounded) - flatten(before)
+    undone = float(1 - kept @ update / (update @ update))
+    error = float((kept - update).norm() / update.norm())
+    assert undone > 0.05
+    np.testing.assert_allclose(
+        [float(x) / 100 for x in printed], [undone, error], atol=1e-3
+    )
+
+
+@pytest.mark.slow
+def test_rounding_of_a_run_from_scratch_is_measured_against_its_weights(run, capsys):
+    run_command(["export", run, f"{run}-half", "--dtype", "bfloat16"])
+    assert re.search(r"error has 0\.[12]% of", capsys.readouterr().err)
+
+
+@pytest.mark.slow
 def test_export_keeps_the_settings_of_a_base_that_moved(tmp_path, monkeypatch):
-    """A bfloat16 base is exported in bfloat16 unless `--dtype` overrides it."""
     monkeypatch.chdir(tmp_path)
     tokenizer = load_tokenizer(llama_2(tmp_path))
     model, params = make_model(SHAPE.resolved(tokenizer.vocab_size))
@@ -262,7 +316,7 @@ def test_export_keeps_the_settings_of_a_base_that_moved(tmp_path, monkeypatch):
     monkeypatch.chdir(out)
     with pytest.raises(UserError, match="--base"):
         run_command(["export", ".", "../lost"])
-    for options, dtype in ([], "bfloat16"), (["--dtype", "float32"], "float32"):
+    for options, dtype in ([], "float32"), (["--dtype", "bfloat16"], "bfloat16"):
         run_command(["export", ".", f"../{dtype}", "--base", "../moved", *options])
         written = read_json(f"../{dtype}/config.json")
         assert written["torch_dtype"] == dtype
