@@ -10,10 +10,12 @@ import errno
 import os
 import random
 import re
+import shutil
+import tempfile
 import time
 from collections.abc import Callable
 from datetime import timedelta
-from typing import Any, TypeVar
+from typing import IO, Any, TypeVar
 
 from jaxlab.errors import ConfigError, UserError, format_missing_extra
 from jaxlab.storage.providers import CredentialsError, open_provider
@@ -37,6 +39,7 @@ _REPEATABLE = re.compile(
     r"|ConditionalRequestConflict|NoSuchUpload)<"
 )
 """Client errors that a repeat cures; the last follows a lost reply to a completion."""
+_TRANSCODED = re.compile(r"GCS error: (Content-Length|ETag) Header missing")
 _clients: dict[tuple, "_Connection"] = {}
 T = TypeVar("T")
 
@@ -51,6 +54,10 @@ class ConflictError(StorageError):
 
 class RangeError(StorageError):
     """A range starts after the end of the object."""
+
+
+class TranscodedError(StorageError):
+    """Cloud Storage decompresses the object as it serves it, which obstore rejects."""
 
 
 def request(scheme: str, bucket: str, key: str, call: Callable[[Any], T]) -> T:
@@ -71,13 +78,35 @@ def request(scheme: str, bucket: str, key: str, call: Callable[[Any], T]) -> T:
         raise _explain(error, scheme, bucket, url) from None
 
 
+def download_transcoded(bucket: str, key: str) -> IO[bytes]:
+    """Returns a temporary copy of an object that raises `TranscodedError`."""
+    from http.client import HTTPException
+    from urllib.parse import quote
+    from urllib.request import Request, urlopen
+
+    settings = _connect("gs", bucket, key).provider()
+    server = settings.get("base_url", "https://storage.googleapis.com")
+    get = Request(f"{server}/{bucket}/{quote(key)}")
+    if token := settings.get("bearer_token"):
+        get.add_unredirected_header("Authorization", f"Bearer {token}")
+    copy = tempfile.TemporaryFile()
+    try:
+        with urlopen(get, timeout=STALL_SECONDS) as reply:
+            shutil.copyfileobj(reply, copy)
+    except (OSError, HTTPException) as error:
+        copy.close()
+        raise StorageError(f"cannot download gs://{bucket}/{key}: {error}") from None
+    copy.seek(0)
+    return copy
+
+
 class _Connection:
     """A bucket's client, which is replaced whenever the credentials change."""
 
     def __init__(self, scheme: str, bucket: str) -> None:
         self.has_answered = False
         self._bucket = scheme, bucket
-        self._provider = open_provider(scheme, bucket)
+        self.provider = open_provider(scheme, bucket)
         self._cached: tuple[Any, Any] = None, None
 
     def run(self, call: Callable[[Any], T]) -> T:
@@ -102,14 +131,14 @@ class _Connection:
     def _call_with_renewal(self, call: Callable[[Any], T], seconds: float) -> T:
         from obstore.exceptions import BaseError
 
-        settings = self._provider()
+        settings = self.provider()
         try:
             return call(self._get_client(settings, seconds))
         except BaseError as error:
             if _REPEATABLE.search(str(error)) or not _REJECTED.search(str(error)):
                 raise
-            self._provider = open_provider(*self._bucket)  # keys in a file have no date
-            if (renewed := self._provider()) == settings:
+            self.provider = open_provider(*self._bucket)  # keys in a file have no date
+            if (renewed := self.provider()) == settings:
                 raise
         return call(self._get_client(renewed, seconds))
 
@@ -119,6 +148,8 @@ class _Connection:
         text = str(error)
         if isinstance(error, CredentialsError):
             return self.has_answered and not late
+        if _TRANSCODED.search(text):
+            return False
         if _REPEATABLE.search(text):
             return True
         if re.search(r"(?s)performing HEAD .*status code: 400", text):
@@ -202,7 +233,17 @@ def _explain(error: Exception, scheme: str, bucket: str, url: str) -> StorageErr
     last_clause = " ".join(text.split()).rpartition(" - ")[2][:300]
     cause = code[1].strip() if code else last_clause
     endpoint = ", AWS_ENDPOINT_URL" if scheme == "s3" else ""
-    if "NoSuchBucket" in text or isinstance(error, FileNotFoundError):
+    if _TRANSCODED.search(text):
+        return TranscodedError(
+            f"{url} is stored with Content-Encoding: gzip, so it cannot be read in "
+            "ranges; upload it again without that encoding"
+        )
+    if odd_key := re.search(r'(?s)invalid path: .*?Path "(.*?)"', text):
+        message = (
+            f"cannot list {url}: the key {odd_key[1]!r} has a control character, or "
+            "an empty, . or .. part; rename or delete that object"
+        )
+    elif "NoSuchBucket" in text or isinstance(error, FileNotFoundError):
         message = (
             f"there is no bucket {scheme}://{bucket}; create it, or check its name"
         )

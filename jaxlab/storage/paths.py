@@ -115,7 +115,10 @@ class BucketPath:
         """Returns the object's metadata; raises FileNotFoundError for a folder."""
         if not self.key:
             raise FileNotFoundError(f"{self} is a bucket, not an object")
-        return self._listed or _to_stat(self.request(lambda c: c.head(self.key)))
+        try:
+            return self._listed or _to_stat(self.request(lambda c: c.head(self.key)))
+        except clients.TranscodedError:  # only a listing has its size
+            return next(x for x in self.parent.iterdir() if x == self).stat()
 
     def is_file(self) -> bool:
         """Returns whether there is an object with this key."""
@@ -168,7 +171,11 @@ class BucketPath:
 
     def read_bytes(self) -> bytes:
         """Returns the object's content."""
-        return self.request(lambda c: c.get(self.key).bytes().to_bytes())
+        try:
+            return self.request(lambda c: c.get(self.key).bytes().to_bytes())
+        except clients.TranscodedError:
+            with clients.download_transcoded(self.bucket, self.key) as file:
+                return file.read()
 
     def read_text(self, encoding: str = "utf-8", errors: str | None = None) -> str:
         """Returns the object's content, decoded with universal newlines."""
@@ -178,10 +185,13 @@ class BucketPath:
         """Opens the object for reading by ranges; the file is seekable."""
         if mode not in ("r", "rt", "rb"):
             raise ValueError(f"cannot open {self} with mode {mode!r}; use write_bytes")
-        if self._content is None:
-            file = io.BufferedReader(_RangeReader(self / "."))
-        else:
+        if self._content is not None:
             file = io.BytesIO(self._content)
+        else:
+            try:
+                file = io.BufferedReader(_RangeReader(self))
+            except clients.TranscodedError:
+                file = clients.download_transcoded(self.bucket, self.key)
         return file if mode == "rb" else io.TextIOWrapper(file, encoding, **text)
 
     def mkdir(self, parents: bool = False, exist_ok: bool = False) -> None:
@@ -270,7 +280,7 @@ class _RangeReader(io.RawIOBase):
     def __init__(self, path: BucketPath) -> None:
         self.name = str(path)
         self._path = path
-        self._stat = path.stat()
+        self._stat = _to_stat(path.request(lambda c: c.head(path.key)))
         self._position = 0
         self._start = 0
         self._block = memoryview(b"")

@@ -4,10 +4,12 @@ import http.server
 import socket
 import sys
 import threading
+import urllib.parse
 
 import pytest
 
-from jaxlab import storage
+from jaxlab import data, storage
+from jaxlab.data.token_files import fetch
 from jaxlab.errors import UserError
 from jaxlab.storage import clients, providers
 from tests.support.s3_server import loopback_environment
@@ -144,3 +146,72 @@ def test_settings_come_from_the_aws_profile(point_at, tmp_path, monkeypatch):
     monkeypatch.setenv("AWS_PROFILE", "lap")
     with pytest.raises(UserError, match="no such profile"):
         providers.open_provider("s3", "runs")()
+
+
+@pytest.fixture
+def transcoded(point_at, monkeypatch):
+    """The objects, by key, of a bucket that stores them with Content-Encoding: gzip.
+
+    Cloud Storage decompresses such objects, ignores ranges and sends no length.
+    """
+    objects = {}
+
+    class Handler(http.server.BaseHTTPRequestHandler):
+        def do_GET(self):
+            url = urllib.parse.urlsplit(self.path)
+            body = objects.get(urllib.parse.unquote(url.path).removeprefix("/b/"))
+            if query := dict(urllib.parse.parse_qsl(url.query)):
+                rows = [
+                    f"<Contents><Key>{key}</Key><Size>5</Size><ETag>1</ETag>"
+                    "<LastModified>2026-01-01T00:00:00Z</LastModified></Contents>"
+                    for key in objects
+                    if key.startswith(query.get("prefix", ""))
+                ]
+                body = f"<ListBucketResult>{''.join(rows)}</ListBucketResult>".encode()
+            if "Authorization" not in self.headers:
+                self.send_response(403)
+            else:
+                self.send_response(404 if body is None else 200)
+            self.send_header("ETag", '"1"')
+            self.send_header("Last-Modified", "Thu, 01 Jan 2026 00:00:00 GMT")
+            self.end_headers()
+            if body and self.command == "GET":
+                self.wfile.write(body)
+
+        do_HEAD = do_GET
+
+        def log_message(self, *_):
+            pass
+
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever, args=[0.01]).start()
+        point_at(server.server_port)
+        monkeypatch.setattr(clients, "CONNECT_SECONDS", 15.0)
+        yield objects
+        server.shutdown()
+
+
+@pytest.mark.parametrize("small_bytes", [0, 100])
+@pytest.mark.parametrize("name", ["text", "text/é #1.txt.gz", "text/*.gz"])
+def test_gzip_encoded_objects_are_read(
+    transcoded, name, small_bytes, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(fetch, "_SMALL_FILE_BYTES", small_bytes)
+    transcoded["text/é #1.txt.gz"] = b"To be. " * 100
+    tokens = data.load(f"gs://b/{name}", cache=tmp_path)
+    assert tokens.tokenizer.decode([*tokens.train, *tokens.eval]) == "To be. " * 100
+
+
+def test_gzip_encoded_shards_are_named_as_the_cause(transcoded):
+    transcoded["train.bin"] = b"a\0" * 100
+    with pytest.raises(UserError, match="train.bin is stored with Content-Encoding"):
+        data.load("gs://b/train.bin")
+
+
+@pytest.mark.parametrize("scheme", ["s3", "gs"])
+@pytest.mark.parametrize("key", ["a//b.txt", "a/./b.txt", "a/../b.txt", "a/\tb.txt"])
+def test_an_odd_key_is_named_as_the_cause(transcoded, scheme, key):
+    transcoded[key] = b"text"
+    with pytest.raises(UserError, match="rename or delete that object") as caught:
+        data.load(f"{scheme}://b/a")
+    assert f"the key {key!r}" in str(caught.value)
