@@ -200,7 +200,7 @@ def select_conversations(manifest: Manifest, options: ReadOptions) -> Manifest:
     skipped = texts if manifest.kind == "folder" else readmes
     record_bytes = sum(x.size for x in records)
     text_bytes = sum(x.size for x in skipped - readmes)
-    if not skipped or text_bytes > max(100 * record_bytes, _SCRIPT_BYTES):
+    if not skipped or text_bytes > 100 * record_bytes:
         return manifest
     largest = sorted(records, key=lambda x: (-x.size, x.name))[:4]
     chats = next((x for x in largest if _has_conversations(x, options)), None)
