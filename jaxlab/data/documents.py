@@ -133,7 +133,7 @@ def _read_records(
         if options.split_by_line:
             number = record.number
         row = record.values
-        position = f"{unit} {readers.get_line(record)}"
+        position = f"{unit} {record.line}"
         notes = [f"unused column: {name}" for name in names or () if name not in row]
         try:
             texts = _convert_record(row, options, mapping, notes)

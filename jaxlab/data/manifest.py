@@ -135,7 +135,8 @@ def _suggest_remedy(manifest: Manifest, entry: Entry) -> str:
         return "start a new run in another --out, and not from this run's config.json"
     if not _get_suffix(entry):
         return "give them the suffix .txt, or name them with a glob"
-    pattern = manifest.root / f"**/*{''.join(_get_tail(entry))}"
+    count = 2 if readers.is_named_compressed(entry.path) else 1  # .log and .gz
+    pattern = manifest.root / f"**/*{''.join(entry.path.suffixes[-count:])}"
     return (
         f"name '{pattern}' as the corpus, or add --data.mix '{pattern}=0.5'"
         " (`jaxlab data`: --mix)"
@@ -186,12 +187,6 @@ def _sum_sizes(entries: Iterable[Entry]) -> int:
 
 def _get_suffix(entry: Entry) -> str:
     return readers.format_suffix(entry.path)
-
-
-def _get_tail(entry: Entry) -> list[str]:
-    """Returns the suffixes that a glob needs, as they are spelled: .log and .gz."""
-    is_compressed = entry.path.suffix.lower() in readers.COMPRESSION_BY_SUFFIX
-    return entry.path.suffixes[-2 if is_compressed else -1 :]
 
 
 def _format_count(entries: Sequence[Entry]) -> str:

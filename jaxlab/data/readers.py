@@ -1,47 +1,30 @@
 """Streaming readers for text, JSON, CSV, Parquet and Arrow files.
 
-Compression and text encoding are detected. Only one record has to fit in memory, and
+A file's first bytes decide its compression. Only one record has to fit in memory, and
 one beyond `MAX_RECORD_CHARACTERS` or `MAX_DEPTH` is rejected before it fills it.
 """
 
 import bz2
-import codecs
 import contextlib
 import csv
 import gzip
-import io
 import itertools
 import json
 import lzma
 import re
 import zlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from functools import partial
 from pathlib import Path, PurePath
 from typing import Any, NamedTuple
 
 from jaxlab.errors import UserError
 from jaxlab.storage import AnyPath
+from jaxlab.system import parsing
 
-COMPRESSION_BY_SUFFIX = {
-    ".gz": "gzip",
-    ".bz2": "bzip2",
-    ".xz": "xz",
-    ".zst": "zstd",
-    ".zstd": "zstd",
-}
-COMPRESSION_BY_MAGIC = {
-    b"\x1f\x8b": "gzip",
-    b"BZh": "bzip2",
-    b"\xfd7zXZ\x00": "xz",
-    b"\x28\xb5\x2f\xfd": "zstd",
-}
-ENCODING_BY_BOM = {
-    codecs.BOM_UTF8: "utf-8",
-    codecs.BOM_UTF32_LE: "utf-32-le",  # must precede UTF-16, whose BOM is its prefix
-    codecs.BOM_UTF16_LE: "utf-16-le",
-    codecs.BOM_UTF32_BE: "utf-32-be",
-    codecs.BOM_UTF16_BE: "utf-16-be",
-}
+_COMPRESSED_SUFFIXES = (".gz", ".bz2", ".xz", ".zst", ".zstd")
+_OPENERS = {b"\x1f\x8b": gzip.open, b"BZh": bz2.open, b"\xfd7zXZ\x00": lzma.open}
+_ZSTD_MAGICS = (b"\x28\xb5\x2f\xfd", b"P*M\x18")  # pzstd writes the second
 JSON_SUFFIXES = (".jsonl", ".ndjson", ".json")
 RECORD_SUFFIXES = (*JSON_SUFFIXES, ".csv", ".tsv", ".parquet", ".arrow")
 """Suffixes of files that hold one document per record."""
@@ -70,17 +53,8 @@ class Record(NamedTuple):
 
     number: int
     values: Mapping[str, Any]
-
-
-class _Cells(dict[str, str]):
-    """A CSV record's values, and the line of the file on which it starts."""
-
-    line = 0
-
-
-def get_line(record: Record) -> int:
-    """Returns the line on which a record starts; in a binary file, its row."""
-    return getattr(record.values, "line", record.number)
+    line: int
+    """The line on which it starts; in a binary file, its row."""
 
 
 def check_depth(value: object) -> None:
@@ -98,11 +72,15 @@ def _too_large(file: AnyPath, position: str) -> UserError:
     return UserError(f"{file}, {position}: {_TOO_LARGE.format(MAX_RECORD_CHARACTERS)}")
 
 
+def is_named_compressed(file: AnyPath) -> bool:
+    """Returns whether a file has a suffix such as `.gz`."""
+    return file.suffix.lower() in _COMPRESSED_SUFFIXES
+
+
 def format_suffix(file: AnyPath) -> str:
     """Returns the suffix, ignoring compression: `.txt` for `a.txt` and `a.txt.gz`."""
-    compressed = file.suffix.lower() in COMPRESSION_BY_SUFFIX
     name = PurePath(file.name)
-    return PurePath(name.stem if compressed else name).suffix.lower()
+    return PurePath(name.stem if is_named_compressed(file) else name).suffix.lower()
 
 
 @contextlib.contextmanager
@@ -121,75 +99,59 @@ def wrap_read_errors(file: AnyPath) -> Iterator[None]:
 
 @contextlib.contextmanager
 def _open_decompressed(file: AnyPath) -> Iterator[Any]:
-    """Opens a binary stream, detecting compression by magic bytes, else by suffix."""
+    """Opens a binary stream, which is decompressed if its first bytes ask for it."""
     with file.open("rb") as raw:
         head = raw.read(6)
         raw.seek(0)
-        magics = COMPRESSION_BY_MAGIC.items()
-        codec = next((kind for magic, kind in magics if head.startswith(magic)), None)
-        codec = codec or COMPRESSION_BY_SUFFIX.get(file.suffix.lower())
-        if codec == "zstd":
+        stream = raw
+        if head.startswith(_ZSTD_MAGICS):
             import pyarrow
 
             stream = pyarrow.CompressedInputStream(raw, "zstd")
-        else:
-            openers: dict = {"gzip": gzip.open, "bzip2": bz2.open, "xz": lzma.open}
-            stream = openers[codec](raw) if codec else raw
+        for magic, open_stream in _OPENERS.items():
+            if head.startswith(magic):
+                stream = open_stream(raw)
+        # A bucket may have decompressed the file, and Parquet compresses its own pages.
+        is_plain = stream is raw and head[:4] not in (b"", b"PAR1")
+        if is_plain and isinstance(file, Path) and is_named_compressed(file):
+            raise UserError(f"{file} is corrupt or not compressed; fix or rename it")
         with stream:
             yield stream
 
 
-def _detect_encoding(head: bytes) -> tuple[str, int]:
-    """Returns the encoding of a file that starts with `head`, and its BOM's length."""
-    for bom, name in ENCODING_BY_BOM.items():
-        if head.startswith(bom):
-            return name, len(bom)
-    # UTF-16 without a BOM: in mostly ASCII text, every other byte is zero.
-    pairs = len(head) // 2
-    if pairs >= 4 and head[1::2].count(0) > 0.7 * pairs and not head[::2].count(0):
-        return "utf-16-le", 0
-    if pairs >= 4 and head[::2].count(0) > 0.7 * pairs and not head[1::2].count(0):
-        return "utf-16-be", 0
-    return "utf-8", 0
-
-
 def is_binary(file: AnyPath) -> bool:
-    """Returns whether a file is binary, by git's rule of a zero byte near its start."""
+    """Returns whether a file is binary, by git's rule of a zero near its start."""
     with wrap_read_errors(file), _open_decompressed(file) as stream:
-        head = stream.read(8000)
-    codec, _ = _detect_encoding(head[:256])
-    return codec == "utf-8" and b"\0" in head  # UTF-16 and UTF-32 are full of them
+        return "\0" in parsing.decode_text(stream.read(8000))
 
 
-def stream_text(file: AnyPath, encoding: str | None = None) -> Iterator[str]:
-    """Yields a file's decoded text in chunks, without the byte-order mark (BOM).
+def stream_text(
+    file: AnyPath, encoding: str | None = None, by_line: bool = False
+) -> Iterator[str]:
+    """Yields a file's text in chunks, or with `by_line` in lines that end in LF.
 
-    With `encoding` None, it is detected by BOM or UTF-16's zero bytes, else UTF-8. A
-    decoding failure raises `UserError` with the byte offset.
+    A line is yielded unfinished as soon as it exceeds `MAX_RECORD_CHARACTERS`.
+
+    Raises:
+        DecodingError: the file is not in `encoding`; see `parsing.open_text`.
     """
-    with _open_decompressed(file) as stream:
-        data = stream.read(_CHUNK)
-        codec, offset = _detect_encoding(data[:256])
-        if encoding is not None:
-            offset = offset if codecs.lookup(encoding).name in codec else 0
-            codec = encoding
-        decoder = codecs.getincrementaldecoder(codec)()
-        data = data[offset:]
-        while True:
-            buffered = len(decoder.getstate()[0])
-            try:
-                yield decoder.decode(data, final=not data)
-            except UnicodeDecodeError as error:
-                raise DecodingError(
-                    f"{file} is not {codec.upper()} at byte"
-                    f" {offset - buffered + error.start}: convert it, or set its"
-                    " encoding with --data.encoding (`jaxlab data`: --encoding), such"
-                    " as cp1252 for Western European Windows"
-                ) from None
-            if not data:
-                return
-            offset += len(data)
-            data = stream.read(_CHUNK)
+    with _open_decompressed(file) as raw, parsing.open_text(raw, encoding) as text:
+        read = partial(text.readline, MAX_RECORD_CHARACTERS + 1)
+        if not by_line:
+            text.reconfigure(newline="")  # a document keeps its line ends
+            read = partial(text.read, _CHUNK)
+        try:
+            yield from iter(read, "")
+        except UnicodeDecodeError as error:
+            where = ""
+            if text.seekable():  # the bytes in `error` end where the reading stopped
+                offset = text.buffer.tell() - len(error.object) + error.start
+                where = f" at byte {offset}"
+            raise DecodingError(
+                f"{file} is not {error.encoding.upper()}{where}: convert it, or set its"
+                " encoding with --data.encoding (`jaxlab data`: --encoding), such as"
+                " cp1252 for Western European Windows"
+            ) from None
 
 
 def read_text(file: AnyPath, encoding: str | None = None) -> str:
@@ -206,28 +168,6 @@ def read_text(file: AnyPath, encoding: str | None = None) -> str:
                 f" {MAX_EXPANSION} times its size; if that is intended, decompress it"
             )
     return "".join(chunks)
-
-
-def split_lines(chunks: Iterator[str], limit: int | None = None) -> Iterator[str]:
-    """Yields the lines of chunked text, translating CRLF and CR to LF.
-
-    A line is yielded unfinished as soon as it exceeds `limit` characters.
-    """
-    newlines = io.IncrementalNewlineDecoder(None, translate=True)
-    pending = []
-    for chunk in itertools.chain(chunks, [None]):
-        text = newlines.decode(chunk or "", final=chunk is None)
-        first, *rest = text.split("\n")
-        pending.append(first)
-        if rest:
-            yield "".join(pending) + "\n"
-            yield from (line + "\n" for line in rest[:-1])
-            pending = rest[-1:]
-        elif limit is not None and sum(map(len, pending)) > limit:
-            yield "".join(pending)
-            pending = []
-    if last := "".join(pending):
-        yield last
 
 
 def open_records(
@@ -345,7 +285,7 @@ def _make_record(value: object, size: int, file: AnyPath, line: int) -> Record:
         check_depth(value)
     except UserError as error:
         raise UserError(f"{file}, line {line}: {error}") from None
-    return Record(line, value)
+    return Record(line, value, line)
 
 
 _JSON_SEPARATORS = re.compile(r"[\s,\x1e\ufeff\x00]*")
@@ -373,7 +313,7 @@ def _read_csv(
 ) -> tuple[list[str], Iterator[Record]]:
     """Reads CSV or TSV, detecting the delimiter and skipping lines above the header."""
     csv.field_size_limit(2**31 - 1)
-    lines = split_lines(stream_text(file, encoding), MAX_RECORD_CHARACTERS)
+    lines = stream_text(file, encoding, by_line=True)
     first = []
     for line in itertools.islice(lines, 10):
         first.append(line)
@@ -399,9 +339,7 @@ def _read_csv(
                 )
             if any(cell.strip() for cell in row):
                 padded = itertools.chain(row, itertools.repeat(""))
-                cells = _Cells(zip(names, padded, strict=False))
-                cells.line = line
-                yield Record(number, cells)
+                yield Record(number, dict(zip(names, padded, strict=False)), line)
 
     return names, records()
 
@@ -495,7 +433,9 @@ def _read_arrow(
         number = 0
         try:
             mapped = isinstance(file, Path) and not parquet
-            with pyarrow.memory_map(str(file)) if mapped else file.open("rb") as raw:
+            with (
+                pyarrow.memory_map(str(file)) if mapped else _open_decompressed(file)
+            ) as raw:
                 if parquet:
                     names, read_batches = _open_parquet(raw, file)
                 else:
@@ -572,7 +512,7 @@ def _decode_row(
             raise UserError(
                 f'{file}, row {number}: "{name}" is not JSON: {error}'
             ) from None
-    return Record(number, row)
+    return Record(number, row, number)
 
 
 def _check_json_columns(table: Any, columns: list[str], file: AnyPath) -> None:

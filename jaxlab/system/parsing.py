@@ -5,10 +5,11 @@ module without site packages, so it may import only the standard library.
 """
 
 import contextlib
+import io
 import json
 import re
 from collections.abc import Iterable
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 _MINUS_SIGNS = "\u2212\u2010\u2011\u2012\u2013\ufe63"
 _DIGIT_SPACES = "\xa0\u2007\u2009\u202f"
@@ -25,11 +26,6 @@ _TO_ASCII = (
     # Full-width forms only: NFKC would also turn 10² into 102.
     | {code: chr(code - 0xFEE0) for code in range(0xFF01, 0xFF5F)}
 )
-_FROM_CP1252 = {
-    0xDC00 + byte: bytes([byte]).decode("cp1252", "ignore") or chr(byte)
-    for byte in range(0x80, 0x100)
-}
-"""Maps the surrogate of a byte that is no UTF-8 to its character on Windows."""
 _ANSI_ESCAPE = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\a\x1b]*(?:\a|\x1b\\)|\(B)")
 
 _GROUPED = re.compile(
@@ -64,23 +60,26 @@ class Quantity(NamedTuple):
     unit: str = ""
 
 
-def decode_text(body: bytes, errors: str = "replace") -> str:
-    """Decodes UTF-8, UTF-16 or UTF-32, and ends each line with a line feed.
+def open_text(
+    binary: Any, encoding: str | None = None, errors: str = "strict"
+) -> "io.TextIOWrapper[Any]":
+    """Opens bytes as text, without a byte order mark; a line feed ends each line.
 
-    Bytes that are no UTF-8 are read as cp1252, unless `errors` is "strict", which
-    raises `UnicodeDecodeError`.
+    With `encoding` None, the first bytes decide between UTF-8, UTF-16 and UTF-32.
     """
-    encoding = json.detect_encoding(body)
-    try:
-        text = body.decode(encoding)
-    except UnicodeDecodeError:
-        if errors == "strict":
-            raise
-        if encoding.startswith("utf-8"):
-            text = body.decode(encoding, "surrogateescape").translate(_FROM_CP1252)
-        else:
-            text = body.decode(encoding, errors)
-    return re.sub(r"\r\n?", "\n", text)
+    stream = io.BufferedReader(binary)
+    head = stream.peek(4)[:4]
+    if encoding is None:
+        # A log that was truncated while it was open starts with zeros.
+        encoding = json.detect_encoding(head) if any(head) else "utf-8"
+    elif head.startswith(mark := "\ufeff".encode(encoding, "ignore")):
+        stream.read(len(mark))
+    return io.TextIOWrapper(stream, encoding, errors)
+
+
+def decode_text(body: bytes, errors: str = "replace") -> str:
+    """Returns all that `open_text` reads from these bytes."""
+    return open_text(io.BytesIO(body), errors=errors).read()
 
 
 def remove_escapes(text: str) -> str:

@@ -83,6 +83,30 @@ def test_legacy_encodings_must_be_specified(tmp_path):
     with pytest.raises(UserError, match="at byte 1: .*--data.encoding .* cp1252"):
         texts(tmp_path / "a.txt")
     assert texts(tmp_path / "a.txt", encoding="cp1252") == [text]
+    for suffix, compress in COMPRESSORS.items():
+        (tmp_path / "a.csv").write_bytes(compress(b"text\n" * 9999 + b"\xfc"))
+        where = "" if suffix == ".zst" else " at byte 49995"
+        with pytest.raises(UserError, match=f"a.csv is not UTF-8{where}: "):
+            texts(tmp_path / "a.csv")
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be", "utf-32-le"])
+def test_a_named_encoding_drops_its_byte_order_mark(encoding, tmp_path):
+    (tmp_path / "a.txt").write_bytes("\ufeff東京".encode(encoding))
+    assert texts(tmp_path / "a.txt", encoding=encoding) == ["東京"]
+
+
+def test_the_content_decides_the_compression(tmp_path):
+    pyarrow.parquet.write_table(
+        pyarrow.Table.from_pylist(ROWS), tmp_path / "a.parquet.gz", compression="gzip"
+    )
+    (tmp_path / "b.jsonl.zst").write_bytes(
+        b"P*M\x18\4\0\0\0skip" + COMPRESSORS[".zst"](LINES.encode())
+    )
+    table = tmp_path / "c.parquet"
+    pyarrow.parquet.write_table(pyarrow.Table.from_pylist(ROWS), table)
+    table.write_bytes(gzip.compress(table.read_bytes()))
+    assert texts(tmp_path) == 3 * TEXTS
 
 
 @pytest.mark.parametrize(
@@ -111,6 +135,7 @@ def test_json_layouts(text, tmp_path):
         csv_text("|", end="\n"),
         csv_text(head=" ID , TEXT "),
         "My stories\r\n\r\n" + csv_text(),
+        "Stories, 2024\r\n" + csv_text(";").replace("id;", "id, old;", 1),
         "sep=;\r\n" + csv_text(";"),
         csv_text().replace("\r\n", "\r\n\r\n ,\r\n"),
     ],
@@ -156,11 +181,13 @@ def test_json_is_parsed_from_chunks_of_any_size(values, indent, size, listed):
 
 
 @settings(max_examples=60)
-@given(st.lists(st.text("ab\r\n", max_size=5)))
-def test_newlines_match_universal_newline_mode(pieces):
-    text = "".join(pieces)
+@given(st.text("ab\r\n"))
+def test_only_a_table_gets_universal_newlines(tmp_path_factory, text):
+    file = tmp_path_factory.getbasetemp() / "newlines.txt"
+    file.write_bytes(text.encode())
     expected = io.StringIO(text, newline=None).readlines()
-    assert list(readers.split_lines(iter(pieces))) == expected
+    assert list(readers.stream_text(file, by_line=True)) == expected
+    assert readers.read_text(file) == text
 
 
 def test_malformed_record_error_names_its_line(tmp_path):
@@ -326,8 +353,18 @@ def test_csv_cells_are_used_or_counted(tmp_path):
 def test_endless_records_are_rejected(
     name, head, filler, reason, tmp_path, monkeypatch
 ):
-    endless = itertools.chain([head + filler * 5000], itertools.repeat(filler * 500))
-    monkeypatch.setattr(readers, "stream_text", lambda file, encoding: endless)
+    endless = itertools.chain(head.encode(), itertools.cycle(filler.encode()))
+
+    class Endless(io.RawIOBase):
+        def readable(self):
+            return True
+
+        def readinto(self, buffer):
+            buffer[:] = bytes(itertools.islice(endless, len(buffer)))
+            return len(buffer)
+
+    monkeypatch.setattr(readers, "_open_decompressed", lambda file: Endless())
+    monkeypatch.setattr(readers, "_CHUNK", 5000)
     monkeypatch.setattr(readers, "MAX_RECORD_CHARACTERS", 50_000)
     (tmp_path / name).touch()
     with pytest.raises(UserError, match=f"{name}.* {reason}"):

@@ -43,7 +43,7 @@ def test_subjects_cite_only_bundled_entries():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "cp1252", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_messy_bibtex_is_normalized(tmp_path, library_dir, encoding):
     file = tmp_path / "refs.bib"
     text = f"{MESSY_BIBTEX}@misc{{direct, title={{Über alles}}, author={{Ö}}}}"
@@ -63,6 +63,12 @@ def test_messy_bibtex_is_normalized(tmp_path, library_dir, encoding):
     assert entries["direct"].title == "Über alles" and "{2021}" in entries["web"].bibtex
     assert "passwd" not in entries["evil"].bibtex
     assert "expensive" in (library_dir / "DBLP-conf-x-Mueller.md").read_text()
+
+
+def test_bibtex_in_a_legacy_encoding_is_rejected(tmp_path, library_dir):
+    (tmp_path / "refs.bib").write_bytes("@misc{a, title={Über}}".encode("cp1252"))
+    with pytest.raises(UserError, match="refs.bib is not UTF-8"):
+        ingest.add_files([tmp_path / "refs.bib"], library.user_library_dir())
 
 
 @pytest.mark.slow
@@ -133,12 +139,12 @@ def test_literature_search_needs_consent_and_may_be_a_plugins(tmp_path, library_
 
     parts = builtin_registry()
     with pytest.raises(ConfigError, match="true or false"):
-        studies.run("?", tmp_path / "no", options={"literature": "no"}, say=str)
+        studies.run("?", tmp_path / "no", options={"literature": "no"}, log_fn=str)
     agents = configure_registry(parts, {}).agents.values()
     assert not any("search_literature" in agent.tools for agent in agents)
     options = {"literature": True}
     parts.literature = lambda query: f"@misc{{q, title={{{query}}}, abstract={{Yes}}}}"
-    studies.run("?", tmp_path / "ws", options=options, parts=parts, say=str)
+    studies.run("?", tmp_path / "ws", options=options, parts=parts, log_fn=str)
     assert "search_literature" not in parts.tools  # a later study does not inherit it
     parts = configure_registry(parts, options)
     assert "search_literature" in parts.agents["writer"].tools

@@ -90,7 +90,7 @@ def test_what_is_not_one_number_is_rejected(text):
 
 
 @pytest.mark.parametrize(
-    "encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-32", "cp1252"]
+    "encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-32"]
 )
 def test_text_is_decoded(encoding):
     assert parsing.decode_text("é 1’0\r\nb\rc".encode(encoding)) == "é 1’0\nb\nc"
@@ -98,6 +98,6 @@ def test_text_is_decoded(encoding):
 
 def test_stray_byte_spoils_no_other_character():
     body = b"\xe9 " + "−1".encode()
-    assert parsing.decode_text(body) == "é −1"
+    assert parsing.decode_text(body) == "\ufffd −1"
     with pytest.raises(UnicodeDecodeError):
         parsing.decode_text(body, "strict")

@@ -64,7 +64,10 @@ def add_files(files: Sequence[str | Path], library_dir: Path) -> list[str]:
     report: list[str] = []
     for path in paths:
         if path.suffix.lower() == ".bib":
-            text = decode_text(path.read_bytes())
+            try:
+                text = decode_text(path.read_bytes(), "strict")
+            except UnicodeDecodeError:
+                raise UserError(f"{path} is not UTF-8; save it as such") from None
             references, errors = parse_bibtex(text, path.parent)
             report += [f"{path.name}: {error}" for error in errors]
             report += [_store_entry(reference, library_dir) for reference in references]

@@ -42,6 +42,12 @@ def test_deep_json_is_rejected_as_such(tmp_path, text):
         load_trace(tmp_path / "x")
 
 
+def test_a_unit_in_a_legacy_encoding_is_not_taken_for_another(tmp_path):
+    (tmp_path / "x").write_bytes("step,step time (µs)\n1,5\n2,5\n".encode("cp1252"))
+    with pytest.raises(UserError, match="has no step times"):
+        load_trace(tmp_path / "x")
+
+
 def test_brackets_in_strings_and_in_a_row_are_no_nesting(report):
     record = {"dt": 2, "text": '\\"[' * 100, "pairs": [[1, 2]] * 100}
     summary, _ = report(json.dumps(record | {"step": i}) for i in range(3))
@@ -63,6 +69,8 @@ def test_lines_are_the_same_in_any_blocks(tmp_path_factory, texts, end, encoding
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(lines, "BLOCK_BYTES", size)
         blocks = list(lines.TextFile(path).read_blocks())
+    if encoding == "cp1252":  # only its bytes that are no UTF-8 are lost
+        texts = [text.encode(encoding).decode(errors="replace") for text in texts]
     assert [x[:-1] for block in blocks for x in block.text.to_pylist()] == texts
     assert [i for block in blocks for i in block.numbers] == [*range(1, len(texts) + 1)]
 

@@ -84,7 +84,8 @@ def normalize_name(cell: str) -> str:
     if name == "time/step":  # unlike `time_step`, which is a counter in RL
         return "time_per_step"
     name = re.sub(rf"({_STEP}s?) ?/ ?(s|sec|second)$", r"\1_per_s", name)
-    return re.sub(r"[\W_]+", "_", name).strip("_")
+    # A byte that was no UTF-8 is a letter, so that the unit µs does not become s.
+    return re.sub(r"(?:[^\w\ufffd]|_)+", "_", name).strip("_")
 
 
 @functools.lru_cache(4096)

@@ -1,9 +1,7 @@
 """Streams a text file as blocks of lines, in memory that does not grow with it."""
 
-import codecs
 import gzip
 import io
-import json
 import re
 import zlib
 from collections.abc import Iterator
@@ -70,7 +68,7 @@ def match_cells(cells: Cells, regex: str) -> np.ndarray:
 
 
 class TextFile:
-    """A text file in any common encoding, perhaps compressed with gzip.
+    """A text file in UTF-8, UTF-16 or UTF-32, perhaps compressed with gzip.
 
     It can be read several times: first to find its format, and then as a whole.
     """
@@ -95,10 +93,12 @@ class TextFile:
         rest = b""
         for index, chunk in enumerate(self._read_chunks()):
             text = rest + chunk
-            # A final carriage return may be the first half of a line end.
-            end = max(text.rfind(b"\n"), text.rfind(b"\r", 0, -1)) + 1
-            if len(text) > MAX_LINE_BYTES:
-                self._check_first_line(text)
+            end = text.rfind(b"\n") + 1
+            if len(text) > MAX_LINE_BYTES and b"\n" not in text[: MAX_LINE_BYTES + 1]:
+                raise UserError(
+                    f"{self.path}, line {self.line_count + 1} is longer than the limit "
+                    f"of {MAX_LINE_BYTES >> 20} MiB; write one record a line"
+                )
             rest = text[end:]
             if sparse and index % 2 ** (index // 4).bit_length():
                 self.line_count += text.count(b"\n", 0, end)
@@ -107,32 +107,18 @@ class TextFile:
         if rest := rest.rstrip(b"\x1a"):
             yield self._split_lines(rest + b"\n")
 
-    def _check_first_line(self, text: bytes) -> None:
-        head = text[: MAX_LINE_BYTES + 1]
-        if b"\n" not in head and b"\r" not in head:
-            raise UserError(
-                f"{self.path}, line {self.line_count + 1} is longer than the limit of "
-                f"{MAX_LINE_BYTES >> 20} MiB; write one record a line"
-            )
-
     def _read_chunks(self) -> Iterator[bytes]:
-        """Yields the content, with UTF-16 and UTF-32 converted to UTF-8."""
+        """Yields the content in UTF-8, with a line feed at the end of each line."""
         content = self._content
         with self.path.open("rb") if content is None else io.BytesIO(content) as raw:
             is_gzip = raw.read(2) == b"\x1f\x8b"
             raw.seek(0)
             file = gzip.GzipFile(fileobj=raw) if is_gzip else raw
             try:
-                chunk = file.read(BLOCK_BYTES)
-                self._check_is_text(chunk)
-                # A log that was truncated while it was open starts with zeros.
-                encoding = json.detect_encoding(chunk) if any(chunk[:4]) else "utf-8"
-                decoder = codecs.getincrementaldecoder(encoding)("replace")
-                is_wide = not encoding.startswith("utf-8")
-                chunk = chunk.removeprefix(codecs.BOM_UTF8)
-                while chunk:
-                    yield decoder.decode(chunk).encode() if is_wide else chunk
-                    chunk = file.read(BLOCK_BYTES)
+                with parsing.open_text(file, errors="replace") as text:
+                    self._check_is_text(text.buffer.peek())
+                    while chunk := text.read(BLOCK_BYTES):
+                        yield chunk.encode()
             except (gzip.BadGzipFile, EOFError, zlib.error):
                 problem = "is a corrupt or truncated gzip file"
                 raise UserError(f"{self.path} {problem}") from None
@@ -157,10 +143,8 @@ class TextFile:
 
 
 def _clean_text(text: bytes) -> bytes:
-    """Returns valid UTF-8 with line feeds, and without a terminal's control codes."""
+    """Removes a terminal's control codes."""
     text = text.replace(b"\0", b"")
-    if b"\r" in text:
-        text = text.replace(b"\r\n", b"\n").replace(b"\r", b"\n")
     if b"\x08" in text:
         text = re.sub(b"\x08+\n?", b"\n", text)
     if (start := text.find(b"\x1b")) >= 0:
@@ -169,7 +153,5 @@ def _clean_text(text: bytes) -> bytes:
             text = text.replace(color, b"")
     if text.isascii() and b"\x1b" not in text:
         return text
-    # The prefix keeps a block from being taken for UTF-16 by its first bytes.
-    decoded = parsing.decode_text(b"    " + text)[4:]
-    decoded = decoded.replace("\ufeff", "").replace("\xa0", " ")
-    return parsing.remove_escapes(decoded).encode(errors="replace")
+    decoded = text.decode().replace("\ufeff", "").replace("\xa0", " ")
+    return parsing.remove_escapes(decoded).encode()
