@@ -65,6 +65,7 @@ def export_language_model(options: Export, run: config.Run, warn: Sink) -> None:
         UserError: transformers or peft would load another model than the run's.
     """
     base = read_base(options.run, run.init.path, run.out, options.base)
+    run = dataclasses.replace(run, init=saved_run.locate_base(run.init, options.run))
     if options.adapter and run.lora.rank and _has_run_as_base(options, run):
         _check_exported_base(options, run)
         options = dataclasses.replace(options, base=None)
@@ -101,7 +102,7 @@ def export_language_model(options: Export, run: config.Run, warn: Sink) -> None:
 
 def _has_run_as_base(options: Export, run: config.Run) -> bool:
     recorded = read_base(options.run, run.init.path, run.out).path
-    return any(map(saved_run.is_run, (recorded, options.base)))
+    return any(map(saved_run.is_run, (recorded, run.init.path, options.base)))
 
 
 def _check_exported_base(options: Export, run: config.Run) -> None:

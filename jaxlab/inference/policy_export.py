@@ -2,9 +2,14 @@
 
 import contextlib
 import dataclasses
+from collections.abc import Callable
 from functools import partial
-from typing import cast
+from typing import Any, cast
 
+import jax
+from jax.tree_util import KeyPath
+
+from jaxlab.core.param_types import split_adapters
 from jaxlab.errors import UserError
 from jaxlab.inference.export_options import Export
 from jaxlab.inference.rounding import describe_rounding
@@ -49,10 +54,26 @@ def export_policy(options: Export, run: RLRun, warn: Sink) -> None:
         card=card,
     )
     if options.dtype == "bfloat16":
-        params = hf_checkpoint.merge_adapters(checkpoint.params)
-        map_base = partial(hf_checkpoint.read_params, base, checkpoint.model)
-        mapping_fn = partial(hf_checkpoint.get_export_mapping, model=checkpoint.model)
-        warn(describe_rounding(params, map_base, mapping_fn, options.dtype))
+        warn(_describe_rounding(checkpoint))
+
+
+def _describe_rounding(checkpoint: hf_checkpoint.Checkpoint) -> str:
+    """Returns a line on how much of the policy's update bfloat16 loses."""
+    model = checkpoint.model
+    _, unadapted = split_adapters(checkpoint.params)
+    stored = dict(jax.tree.leaves_with_path(unadapted or checkpoint.params))
+
+    def map_base(fn: Callable[[KeyPath, Any], object]) -> object:
+        # The cast with which the run has stored a weight is no part of its update.
+        return hf_checkpoint.read_params(
+            checkpoint.base,
+            model,
+            lambda path, x: fn(path, x.astype(stored[path].dtype)),
+        )
+
+    params = hf_checkpoint.merge_adapters(checkpoint.params)
+    mapping_fn = partial(hf_checkpoint.get_export_mapping, model=model)
+    return describe_rounding(params, map_base, mapping_fn, "bfloat16")
 
 
 def _format_card(checkpoint: hf_checkpoint.Checkpoint, run: RLRun, step: int) -> str:

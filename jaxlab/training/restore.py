@@ -81,6 +81,13 @@ def _reloads_frozen(program: Program) -> bool:
     return program.abstract.frozen is not None and program.run.init.path is not None
 
 
+def keep_base(program: Program) -> None:
+    """Copies the frozen weights into the run folder, if another run may delete them."""
+    run = program.run
+    if _reloads_frozen(program) and saved_run.is_run(run.init.path):
+        saved_run.copy_base(run.init, saved_run.to_folder(run.out))
+
+
 def to_checkpoint(program: Program, state: State) -> State:
     """Returns the state without the weights that are reloaded from `init.path`."""
     return with_frozen(state, None) if _reloads_frozen(program) else state
@@ -429,7 +436,7 @@ def restore_weights(
         if base is not None and "frozen" not in saved:
             raise UserError(f"{folder} reloads no frozen weights; remove --base")
         if "frozen" in saved:
-            init = _locate_frozen(run.init, saved["frozen"], base, verify=frozen)
+            init = _locate_frozen(run.init, folder, saved["frozen"], base, frozen)
             run = dataclasses.replace(run, init=init)
         run = _match_strategy(dataclasses.replace(run, mesh=shape), saved)
         run = _match_layers(run, saved)
@@ -468,13 +475,20 @@ def _match_strategy(run: config.Run, saved: dict[str, Any]) -> config.Run:
 
 
 def _locate_frozen(
-    init: config.Init, saved: dict[str, str], base: str | None, verify: bool
+    init: config.Init,
+    folder: AnyPath,
+    saved: dict[str, str],
+    base: str | None,
+    verify: bool,
 ) -> config.Init:
-    """Finds the frozen weights: at `base`, where they were, or at `init.path`."""
+    """Finds the frozen weights: at `base`, `init.path`, their old path or a copy."""
     recorded = config.Init(saved["path"], saved.get("revision"))
+    copy = saved_run.get_base_copy(recorded, folder)
     if base is not None:
         has_revisions = hub.is_hub_name(base) or saved_run.is_run(base)
         candidates = [config.Init(base, recorded.revision if has_revisions else None)]
+    elif recorded.revision and saved_run.is_run(copy.path):
+        candidates = [init, recorded, copy]
     elif not verify and recorded.revision:
         return recorded  # without downloading anything
     elif init.revision or is_url(init.path or ""):

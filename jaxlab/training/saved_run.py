@@ -1,12 +1,15 @@
 """Reads a stored run's config and identity, and makes it the base of another run.
 
 `init.path` may be a run folder. `init.revision` is then the step of its checkpoint, so
-the base stays the same when that run trains on.
+the base stays the same when that run trains on. That run may then delete the
+checkpoint, so a run that reloads frozen weights from it keeps a copy.
 """
 
+import contextlib
 import dataclasses
 import hashlib
 import json
+import os
 import re
 from collections.abc import Callable
 from pathlib import Path
@@ -28,6 +31,9 @@ from jaxlab.storage import AnyPath
 from jaxlab.system.logs import get_logger
 
 logger = get_logger(__name__)
+
+BASE_COPY = "checkpoints/base"
+"""In a run folder, a copy of its base run that has only the checkpoint in use."""
 
 
 def to_folder(path: str | AnyPath) -> AnyPath:
@@ -120,6 +126,47 @@ def fingerprint_init(init: config.Init) -> str:
         if file.is_file():
             return hashlib.sha256(file.read_bytes()).hexdigest()
     return ""
+
+
+def copy_base(init: config.Init, out: AnyPath) -> None:
+    """Copies the run that `init` names to `BASE_COPY` in `out`, unless it is there."""
+    source = to_folder(init.path or "")
+    target = out / BASE_COPY
+    copied = fingerprint_init(get_base_copy(init, out))
+    original = fingerprint_init(init)
+    if copied and original in (copied, ""):
+        return
+    if not original:
+        raise UserError(f"{source} has just deleted step {init.revision}; start again")
+    storage.remove_tree(target)  # incomplete, or of a start that saved nothing
+    files = layout.list_files(source / "checkpoints" / str(parse_step(init)))
+    if is_run(source / BASE_COPY):  # that run has frozen weights too
+        files += layout.list_files(source / BASE_COPY)
+    layout.map_threads(lambda x: _link(x, target / str(x.relative_to(source))), files)
+    # Only config.json makes the folder a run, so it comes last.
+    for file in sorted(source.glob("*.json"), key=lambda x: x.name == "config.json"):
+        storage.copy_file(file, target / file.name)
+
+
+def _link(source: AnyPath, target: AnyPath) -> None:
+    """Copies a file that never changes; by a hard link if possible, to save space."""
+    if isinstance(source, Path) and isinstance(target, Path):
+        target.parent.mkdir(parents=True, exist_ok=True)
+        with contextlib.suppress(OSError):  # such as across file systems
+            return os.link(source.resolve(), target)
+    storage.copy_file(source, target)
+
+
+def get_base_copy(init: config.Init, out: str | AnyPath) -> config.Init:
+    """Returns `init` with the path of its copy in the run folder `out`."""
+    return dataclasses.replace(init, path=str(to_folder(out).resolve() / BASE_COPY))
+
+
+def locate_base(init: config.Init, out: str | AnyPath) -> config.Init:
+    """Returns `init`, or its copy in the run folder `out` if its checkpoint is gone."""
+    copy = get_base_copy(init, out)
+    has_copy = init.revision and is_run(copy.path) and fingerprint_init(copy)
+    return copy if has_copy and not fingerprint_init(init) else init
 
 
 def resolve_run_init(run: config.Run) -> config.Run:

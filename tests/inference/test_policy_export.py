@@ -2,6 +2,7 @@
 
 import dataclasses
 import json
+import re
 import shutil
 
 import jax
@@ -115,7 +116,23 @@ def test_exported_policy_acts_the_same(agent, flags, tmp_path):
             generate_command([str(wrong), "--image", "screen.png"])
 
 
-def test_moved_base_is_found_by_its_flag(agent, tmp_path):
+def test_policy_that_computes_in_bfloat16_is_exported_exactly(agent, tmp_path):
+    import torch
+    import transformers
+
+    folder = shutil.copytree(agent[0], tmp_path / "run")
+    run = config.load(folder / "config.json")
+    policy = dataclasses.replace(run.policy, dtype="bfloat16")
+    config.save(dataclasses.replace(run, policy=policy), folder / "config.json")
+    weights = []
+    for source, name in (agent[0], "float32"), (folder, "bfloat16"):
+        export_command([str(source), str(tmp_path / name)])
+        load = transformers.AutoModelForImageTextToText.from_pretrained
+        weights.append(load(tmp_path / name).state_dict())
+    torch.testing.assert_close(*weights, rtol=0, atol=0)
+
+
+def test_moved_base_is_found_by_its_flag(agent, tmp_path, capsys):
     folder = shutil.copytree(agent[0], tmp_path / "run")
     path = folder / "config.json"
     base = config.load(path).policy.model
@@ -125,6 +142,7 @@ def test_moved_base_is_found_by_its_flag(agent, tmp_path):
         export_command(argv)
     export_command([*argv, "--base", base])
     assert vlm.load_image_config(tmp_path / "new").tile == 16
+    assert re.search(r"error has 0\.[1-9]% of the update", capsys.readouterr().err)
 
 
 @pytest.mark.parametrize("changes", [{}, {"policy": VLMPolicy()}])

@@ -2,7 +2,6 @@
 
 import dataclasses
 import json
-import re
 import shutil
 
 import chex
@@ -176,9 +175,11 @@ def test_lower_rank_merges_a_run_and_its_export_needs_a_loadable_base(tmp_path, 
 
     train("--init.path first --out second --lora.rank 1 --steps 1")
     assert "merged into the frozen weights instead" in "".join(capsys.readouterr())
-    run_command("export second unloadable --adapter".split())
-    assert re.search("base is the jaxlab run .* with --step 1", capsys.readouterr().err)
-    run_command("export first merged --dtype float32".split())
+    with pytest.raises(UserError, match="base is a jaxlab run.* with --step 1"):
+        run_command("export second adapter --adapter".split())
+    with pytest.raises(UserError, match="--base base has other weights"):
+        run_command("export second adapter --adapter --base base".split())
+    run_command("export first merged".split())
     run_command("export second adapter --adapter --base merged".split())
     settings = json.loads((tmp_path / "adapter/adapter_config.json").read_text())
     assert settings["base_model_name_or_path"] == str(tmp_path / "merged")
@@ -237,3 +238,44 @@ def test_adapter_and_base_on_the_hub_are_pinned(tmp_path, mock_hub):
     pinned = config.Init("someone/base", commits[0], f"someone/adapter@{commits[1]}")
     assert resolve_init(run).init == pinned
     np.testing.assert_allclose(compute_logits(*start(run)), expected, **TOLERANCE)
+
+
+def test_lora_runs_outlive_the_checkpoint_and_the_folder_of_their_base(tmp_path):
+    def assert_unchanged():
+        for name, params in before.items():
+            chex.assert_trees_all_equal(load_trained(name).params, params)
+
+    write_base()
+    full = (
+        "--init.path base --out full --checkpoint.keep-last 1 --checkpoint.keep-best 0"
+    )
+    first = "--init.path full --out first --lora.rank 2"
+    train(f"{full} --steps 1")
+    train(f"{first} --steps 1")
+    train("--init.path first --out merged --lora.rank 1 --steps 1")
+    before = {name: load_trained(name).params for name in ("first", "merged")}
+    assert (tmp_path / "first/checkpoints/base/checkpoints/1/manifest.json").samefile(
+        "full/checkpoints/1/manifest.json"
+    )
+
+    train(f"{full} --steps 2")
+    assert not (tmp_path / "full/checkpoints/1").exists()
+    assert_unchanged()
+    run_command("export full later".split())
+    with pytest.raises(
+        UserError, match="other weights; export .*first/checkpoints/base"
+    ):
+        run_command("export first adapter --adapter --base later".split())
+    run_command("export first/checkpoints/base earlier".split())
+    run_command("export first adapter --adapter --base earlier".split())
+
+    shutil.rmtree("full")
+    assert_unchanged()
+    _, weights = start(make_run("first", 2))
+    chex.assert_trees_all_close(weights, before["first"], atol=1e-6)
+    train(f"{first} --steps 2")
+    assert load_trained("first").step == 2
+    shutil.rmtree("first")
+    shutil.move("merged", "moved")
+    before = {"moved": before["merged"]}
+    assert_unchanged()

@@ -60,7 +60,7 @@ def test_config_yields_to_the_weights_and_warns_of_its_rope(base, caplog):
 
 @pytest.mark.slow
 @pytest.mark.requires("transformers")
-def test_export_of_a_lora_run_has_its_rope_base_and_window(base, tmp_path, capsys):
+def test_export_of_a_lora_run_has_its_rope_base_and_window(base, tmp_path):
     import transformers
 
     flags = f"--model.rope-theta 50 --model.window 4 --lora.rank 2 --out {tmp_path}/a"
@@ -78,8 +78,8 @@ def test_export_of_a_lora_run_has_its_rope_base_and_window(base, tmp_path, capsy
     np.testing.assert_allclose(torch_logits(exported, x), expected, atol=1e-3)
     assert np.abs(compute_logits(rope_theta=1e4) - expected).max() > 0.01
     assert np.abs(compute_logits(window=None) - expected).max() > 0.01
-    run_command(["export", f"{tmp_path}/a", f"{tmp_path}/adapter", "--adapter"])
-    assert "an adapter cannot hold model.rope_theta 50" in capsys.readouterr().err
+    with pytest.raises(UserError, match="rope_theta is 50.0, but an adapter keeps"):
+        run_command(["export", f"{tmp_path}/a", f"{tmp_path}/adapter", "--adapter"])
 
 
 @pytest.mark.slow

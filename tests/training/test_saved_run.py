@@ -55,6 +55,11 @@ def test_run_in_a_bucket_is_loaded_and_is_a_base(first, bucket, tmp_path):
     params = trained.load_trained(bucket).params
     chex.assert_trees_all_equal(jax.device_get(params), first[1].ema)
     chex.assert_trees_all_equal(start(make_program(tmp_path, bucket)), first[1].ema)
+    for source, out in (first[0], f"{bucket}/lora"), (bucket, tmp_path / "lora"):
+        init = config.Init(str(source), "1")
+        saved_run.copy_base(init, storage.as_path(out))
+        params = trained.load_trained(saved_run.get_base_copy(init, out).path).params
+        chex.assert_trees_all_equal(jax.device_get(params), first[1].ema)
 
 
 @pytest.mark.slow

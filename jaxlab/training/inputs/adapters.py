@@ -80,7 +80,7 @@ def continue_lora_run(run: config.Run) -> config.Run:
     if not (is_gpt and run.lora.rank and source.lora.rank and frozen):
         return run
     recorded = config.Init(frozen["path"], frozen.get("revision"))
-    for base in (recorded, source.init):
+    for base in (recorded, source.init, saved_run.get_base_copy(recorded, folder)):
         if saved_run.fingerprint_init(base) == frozen["fingerprint"]:
             break
     else:
@@ -94,10 +94,7 @@ def continue_lora_run(run: config.Run) -> config.Run:
             dataclasses.replace(run, init=init, model_overrides=overrides)
         )
     except IncompatibleAdapterError as error:
-        logger.warning(
-            f"warning: {error}. Its adapters are merged into the frozen weights "
-            "instead, so an exported adapter will not fit the original base model"
-        )
+        logger.info(f"{error}. Its adapters are merged into the frozen weights instead")
         return run
 
 

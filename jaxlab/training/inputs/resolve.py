@@ -48,6 +48,9 @@ def resolve_init(run: config.Run) -> config.Run:
                 )
         return run
     previous = resume.load_resumed_config(run)
+    if previous is not None:
+        init = saved_run.locate_base(init, run.out)
+        run = dataclasses.replace(run, init=init)
     is_run = saved_run.is_run(init.path)
     if init.adapter is None and not is_run:
         run = dataclasses.replace(run, init=init.split_adapter())

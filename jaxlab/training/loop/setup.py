@@ -359,6 +359,7 @@ def _record_start(
     run = job.program.run
     try:
         if folder is not None:
+            restore.keep_base(job.program)
             provenance.write_provenance(run.out, job.inputs)
         run_info.write_run_files(job.program, job.tokens, writer, start)
     except OSError as error:

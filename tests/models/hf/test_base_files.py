@@ -125,8 +125,9 @@ def test_missing_base_is_reported_or_found(run, tmp_path, capsys, request):
     assert origin.path == str(run.parent / "base")
     moved = shutil.move(origin.path, tmp_path / "moved")
     request.addfinalizer(lambda: shutil.move(moved, origin.path))
-    assert not has_vision("lost")
-    assert "lacks the vision encoder" in capsys.readouterr().err
+    with pytest.raises(UserError, match="needs the vision encoder.* --base"):
+        has_vision("lost")
+    assert not (tmp_path / "lost").exists() and not has_vision("lost", "--text-only")
     assert has_vision("found", "--base", str(moved))
     with pytest.raises(UserError, match="pass that model's folder"):
         has_vision("wrong", "--base", str(tmp_path / "text"))

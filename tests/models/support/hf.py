@@ -22,8 +22,10 @@ SHAPE = config.GPT(layers=2, width=32, heads=2, kv_heads=1, mlp=64)
 
 
 def write_conversations(path, question="hello", answer="world"):
-    row = json.dumps({"messages": make_conversation(question, answer)}) + "\n"
-    path.write_text(row * 40)
+    """Writes copies of one conversation to train on, and another that is held out."""
+    questions = [question] * 40 + [f"{question} {question}"]
+    rows = [{"messages": make_conversation(x, answer)} for x in questions]
+    path.write_text("".join(json.dumps(row) + "\n" for row in rows))
     return str(path)
 
 
