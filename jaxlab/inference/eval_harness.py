@@ -27,6 +27,8 @@ _MAX_LOGITS = 2**28  # maximum logits per batch; they dominate memory
 # The names of the completion's length, in the harness's order of precedence.
 _LENGTHS = ("max_gen_toks", "max_new_tokens", "max_tokens", "max_completion_tokens")
 _KNOWN_OPTIONS = {*_LENGTHS, "until", "do_sample", "temperature", "top_k", "top_p"}
+_NEUTRAL_OPTIONS = {"num_beams": 1, "repetition_penalty": 1, "min_p": 0}
+"""Other options, with the value at which they change nothing."""
 
 
 class _Sampling(NamedTuple):
@@ -39,8 +41,14 @@ class _Sampling(NamedTuple):
 
 
 def _parse_sampling(options: Mapping[str, Any]) -> _Sampling:
-    """Reads a task's `generation_kwargs`."""
+    """Reads a task's `generation_kwargs`; raises `UserError` for an unsupported one."""
     given = {name: x for name, x in options.items() if x is not None}
+    for name, value in given.items():
+        if name not in _KNOWN_OPTIONS and value != _NEUTRAL_OPTIONS.get(name):
+            raise UserError(
+                f"the task generates with {name} {value}, which jaxlab cannot; remove "
+                "that from its generation_kwargs, or run lm_eval on an export"
+            )
     tokens = next((given[name] for name in _LENGTHS if name in given), 256)
     samples = given.get("do_sample", "temperature" in given)
     temperature = float(given.get("temperature", 1)) if samples else 0.0
@@ -110,15 +118,13 @@ class Harness:
         """Generates a completion of each context, up to its first stop string.
 
         Raises:
-            UserError: a completion would leave no room for its context.
+            UserError: an option is unsupported, or a completion would leave no room for
+                its context.
         """
         texts = [""] * len(requests)
         groups: dict[_Sampling, list[int]] = {}
         for index, request in enumerate(requests):
             groups.setdefault(_parse_sampling(request.args[1]), []).append(index)
-        unknown = {name for x in requests for name in x.args[1]} - _KNOWN_OPTIONS
-        if unknown:
-            log.warning("ignoring the task's %s", ", ".join(sorted(unknown)))
         if (longest := max((x.tokens for x in groups), default=0)) >= self.length:
             raise UserError(
                 f"the task generates up to {longest} tokens, which leaves no room for "
@@ -303,7 +309,7 @@ def evaluate(
             f"the data of {', '.join(tasks)} cannot be read: {_one_line(error)}; it "
             "must be in the `datasets` cache ($HF_HOME) or on the Hub"
         ) from error
-    return {} if results is None else results["results"]
+    return {} if results is None else results.get("results", {})
 
 
 def _one_line(error: Exception) -> str:

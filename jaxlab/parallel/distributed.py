@@ -2,7 +2,6 @@
 
 import glob
 import os
-import warnings
 from pathlib import Path
 
 import jax
@@ -47,10 +46,14 @@ def start_processes(config: Distributed, shape: MeshShape) -> None:
         )
     if not any(is_set):
         job = _detect_job()
-    use_cpu_devices(shape, job.processes or 1)
     if job.processes is None:
-        _check_first_pod(job.index or 0)
-    if not any(is_set) and job.processes in (None, 1):
+        raise UserError(
+            f"pod {job.index} of a Kubernetes job cannot find the others: see "
+            "docs/sharding.md for how the pods of a job find each other, or set "
+            "JAX_NUM_PROCESSES=1 to train each pod independently"
+        )
+    use_cpu_devices(shape, job.processes or 1)
+    if not any(is_set) and job.processes == 1:
         if not _devices_forced() and jax.config.jax_num_cpu_devices <= 1:  # pyright: ignore
             cpu_dispatch.enable_if_tuned()
         _omit_source_locations_on_cpu()  # the caller may have joined a job itself
@@ -129,26 +132,6 @@ def _detect_job() -> clusters.Job:
     if os.environ.get("JAX_NUM_PROCESSES") == "1":
         return clusters.Job()  # the last process of a supervised job, on any cluster
     return clusters.detect_cluster(os.environ).job(os.environ)
-
-
-def _check_first_pod(index: int) -> None:
-    """Handles a Kubernetes job whose number of pods could not be found out.
-
-    The pod with `index` 0 trains alone, with a warning, so that a job of a single pod
-    starts without API permissions. Any other pod raises `UserError`, which reports what
-    the pods need in order to find each other.
-    """
-    hint = "see docs/sharding.md for how the pods of a job find each other"
-    if index > 0:
-        raise UserError(
-            f"pod {index} of a Kubernetes job cannot find the others: {hint}, or set "
-            "JAX_NUM_PROCESSES=1 to train each pod independently"
-        )
-    warnings.warn(
-        f"this pod trains alone, since it sees no others; {hint}, or set "
-        "JAX_NUM_PROCESSES=1 if there are none",
-        stacklevel=3,
-    )
 
 
 def use_cpu_devices(shape: MeshShape, processes: int = 1) -> None:

@@ -194,8 +194,10 @@ def test_generation_options_of_a_task(ask, options, expected):
 def test_generation_reports_what_it_cannot_do(ask, caplog):
     with pytest.raises(UserError, match="300 tokens, which leaves no room"):
         ask({"max_gen_toks": 300})
-    _, calls = ask({"num_beams": 4, "until": "l"}, "hell " * 50, count=17)
-    assert "num_beams" in caplog.text and "17 of 17 prompts" in caplog.text
+    with pytest.raises(UserError, match="generates with num_beams 4"):
+        ask({"num_beams": 4})
+    _, calls = ask({"num_beams": 1, "until": "l"}, "hell " * 50, count=17)
+    assert "17 of 17 prompts" in caplog.text
     assert len(calls[0]["prompts"][0]) == 300 - 256
     assert calls[0]["key"] != calls[1]["key"]
 

@@ -153,11 +153,11 @@ def start():
 
 
 def test_kubernetes_job_of_unknown_size(monkeypatch):
-    """The first pod trains alone with a warning; the others report what is missing."""
+    """Every pod reports what is missing, and none trains alone."""
     monkeypatch.setitem(sys.modules, "kubernetes", None)  # as after pip install jaxlab
     monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "127.0.0.1")
     monkeypatch.setenv("JOB_COMPLETION_INDEX", "0")
-    with pytest.warns(UserWarning, match="trains alone"):
+    with pytest.raises(UserError, match="pod 0 .* cannot find the others"):
         start()
     monkeypatch.setenv("JOB_COMPLETION_INDEX", "1")
     with pytest.raises(UserError, match="pod 1 .* cannot find the others"):
@@ -193,7 +193,7 @@ def test_kubernetes_job_size_from_the_api(monkeypatch):
         raise RuntimeError("Kubernetes API Error: 403 - Forbidden")
 
     monkeypatch.setattr(K8sCluster, "_job", forbidden)
-    with pytest.warns(UserWarning, match="trains alone"):
+    with pytest.raises(UserError, match="pod 0 .* cannot find the others"):
         start()
 
 

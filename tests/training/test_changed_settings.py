@@ -51,11 +51,32 @@ def test_flag_that_contradicts_the_weights_is_rejected(base, flag):
         resolve_init(parse(base, f"--model.{flag}"))
 
 
-def test_config_yields_to_the_weights_and_warns_of_its_rope(base, caplog):
+def test_config_of_another_architecture_yields_to_the_weights(base):
     run = dataclasses.replace(config.load("gpt_tiny"), init=config.Init(base))
     assert resolve_init(run).model == hf.load_config(base)
-    (warning,) = caplog.messages
-    assert "--model-overrides rope_theta" in warning
+
+
+def test_field_of_a_python_config_acts_as_its_flag(base):
+    plain = parse(base, "")
+    run = dataclasses.replace(
+        plain, model=dataclasses.replace(plain.model, rope_theta=50.0, window=4)
+    )
+    resolved = resolve_init(run)
+    assert resolved == resolve_init(
+        parse(base, "--model.window 4 --model.rope-theta 50")
+    )
+    assert resolve_init(resolved) == resolved
+    # A run that began when the field was ignored goes on as it was.
+    old = dataclasses.replace(run, data=dataclasses.replace(run.data, release="0.9"))
+    assert resolve_init(old).model == resolve_init(plain).model
+
+
+def test_whole_model_that_differs_from_the_base_in_a_setting_is_ambiguous(base):
+    run = config.Run(model=dataclasses.replace(MODEL, window=4), init=config.Init(base))
+    with pytest.raises(ConfigError, match="pass --model-overrides window"):
+        resolve_init(run)
+    run = dataclasses.replace(run, model_overrides=("window",))
+    assert resolve_init(run).model.window == 4
 
 
 @pytest.mark.slow

@@ -2,28 +2,30 @@
 
 import dataclasses
 import functools
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from typing import Any
 
 from jaxlab import config
 from jaxlab.errors import ConfigError
-from jaxlab.system import logs
-
-logger = logs.get_logger(__name__)
+from jaxlab.system import releases
 
 
 def apply_overrides(run: config.Run, requested: object) -> config.Run:
     """Takes the fields of `run.model_overrides` from the `requested` model config.
 
-    `run.model` is the base model. If `requested` sets an adjustable field that is not
-    among the overrides, the base model's value is kept, with a warning.
+    `run.model` is the base model. The fields that `requested` changes of it become
+    overrides too, as if they were flags.
 
     Raises:
-        ConfigError: an override contradicts the weights.
+        ConfigError: an override contradicts the weights, or it is unclear if a field
+            is one.
     """
     base = run.model
     if not (isinstance(base, config.GPT) and isinstance(requested, config.GPT)):
         return run
+    if not releases.is_before(run.data.release, "0.10"):
+        names = sorted([*run.model_overrides, *_list_changes(run, requested)])
+        run = dataclasses.replace(run, model_overrides=tuple(names))
     model = copy_fields(base, requested, run.model_overrides)
     for name in run.model_overrides:
         if not _fits_weights(name, model, base):
@@ -32,14 +34,7 @@ def apply_overrides(run: config.Run, requested: object) -> config.Run:
                 f"{run.init.path} need {_get_field(base, name)}; remove that flag, or "
                 "--init.path"
             )
-    run = dataclasses.replace(run, model=model)
-    for name in _list_ignored(run, requested):
-        logger.warning(
-            f"warning: the config's model.{name} is ignored, because the checkpoint "
-            f"{run.init.path} sets it to {getattr(model, name)}; to keep it, pass "
-            f"--model-overrides {name}"
-        )
-    return run
+    return dataclasses.replace(run, model=model)
 
 
 def list_overridden(run: config.Run) -> set[str]:
@@ -47,19 +42,35 @@ def list_overridden(run: config.Run) -> set[str]:
     return {name.partition(".")[0] for name in run.model_overrides}
 
 
-def _list_ignored(run: config.Run, requested: config.GPT) -> Iterator[str]:
-    """Yields the adjustable fields whose value in `requested` the run will not use.
+def _list_changes(run: config.Run, requested: config.GPT) -> list[str]:
+    """Returns the adjustable fields that a config sets to change the base model.
 
-    A field is not reported if it has its default or the base model's value, or if it is
-    among the run's overrides.
+    Such a config sets no sizes. One that does describes a model of its own, such as
+    that of a pretraining, and the base model replaces it if their sizes differ.
     """
-    assert isinstance(run.model, config.GPT)
+    base = run.model
+    assert isinstance(base, config.GPT)
+    exempt = list_overridden(run).union(config.EXECUTION_FIELDS)
+    defaults = vars(config.GPT())
+    given = {name for name, x in defaults.items() if getattr(requested, name) != x}
+    sizes = given.difference(exempt, config.ADJUSTABLE_FIELDS)
     # A stored config has the resolved values.
-    harmless = config.GPT(), run.model, run.model.resolved(vocab=0)
-    for name in config.ADJUSTABLE_FIELDS:
-        is_lost = all(getattr(requested, name) != getattr(x, name) for x in harmless)
-        if is_lost and name not in list_overridden(run):
-            yield name
+    forms = base, base.resolved(vocab=0)
+    changes = [
+        name
+        for name in sorted(given - exempt)
+        if all(getattr(requested, name) != getattr(x, name) for x in forms)
+    ]
+    if sizes.intersection(changes):
+        return []
+    if sizes and changes:
+        name = changes[0]
+        raise ConfigError(
+            f"model.{name} is {getattr(requested, name)} in the config, and "
+            f"{getattr(base, name)} in {run.init.path}; pass --model-overrides {name} "
+            f"for the former, or set model.{name} to the latter"
+        )
+    return changes
 
 
 def copy_fields(target: Any, source: Any, names: Iterable[str]) -> Any:
