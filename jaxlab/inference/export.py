@@ -66,7 +66,8 @@ def export_language_model(options: Export, run: config.Run, warn: Sink) -> None:
     """
     base = read_base(options.run, run.init.path, run.out, options.base)
     run = dataclasses.replace(run, init=saved_run.locate_base(run.init, options.run))
-    if options.adapter and run.lora.rank and _has_run_as_base(options, run):
+    has_run_as_base = any(map(saved_run.is_run, (run.init.path, options.base)))
+    if options.adapter and run.lora.rank and has_run_as_base:
         _check_exported_base(options, run)
         options = dataclasses.replace(options, base=None)
     if options.base and base.spec:
@@ -100,11 +101,6 @@ def export_language_model(options: Export, run: config.Run, warn: Sink) -> None:
                 base_files.copy_processor_files(origin, target, tokenizer)
 
 
-def _has_run_as_base(options: Export, run: config.Run) -> bool:
-    recorded = read_base(options.run, run.init.path, run.out).path
-    return any(map(saved_run.is_run, (recorded, run.init.path, options.base)))
-
-
 def _check_exported_base(options: Export, run: config.Run) -> None:
     """Raises `UserError` unless `--base` is the export of the run's base, a run too."""
     remedy = f"export {run.init.path} with --step {run.init.revision}"
@@ -115,9 +111,8 @@ def _check_exported_base(options: Export, run: config.Run) -> None:
         )
     _check_same_settings(run, options.base, "an adapter", remedy)
     run, restored = restore_run(options.run, options.code, options.step, frozen=False)
-    frozen = dict(
-        jax.tree.leaves_with_path(restored.map_base(run.init, lambda _, x: x))
-    )
+    frozen = {}
+    restored.map_base(run.init, frozen.setdefault)
 
     def check(path: jax.tree_util.KeyPath, x: jax.Array) -> None:
         if not np.allclose(x, frozen[path], atol=1e-6):  # some norms are stored less 1

@@ -29,7 +29,7 @@ from jaxlab.errors import ConfigError
 from jaxlab.models import gpt
 from jaxlab.models.gpt_sizes import GPTSizes
 from jaxlab.models.kernels import on_cpu
-from jaxlab.models.kv_cache import Caches, KVCache, empty_backend_cache, empty_cache
+from jaxlab.models.kv_cache import Caches, KVCache, empty_backend_cache
 from jaxlab.parallel.mesh import RULES, constrain
 
 PREFILL_CHUNK = 512
@@ -47,12 +47,6 @@ def _forward(model, params, cache, tokens_bt, positions_bt, **inputs):
     inputs |= {"positions_bt": positions_bt, "cache": cache}
     result: Any = gpt.GPT(model).apply({"params": params}, tokens_bt, **inputs)
     return result[0], _shard_cache(result[1])
-
-
-@partial(jax.jit, static_argnames=("model", "rows", "slots"))
-def new_cache(model: GPTSizes, rows: int, slots: int) -> KVCache:
-    """Returns an `empty_cache` sharded over the current mesh."""
-    return _shard_cache(empty_cache(model, rows, slots))
 
 
 @partial(jax.jit, static_argnames=("model", "rows", "slots"))

@@ -123,11 +123,6 @@ def _devices_forced() -> bool:
     return "xla_force_host_platform_device_count" in os.environ.get("XLA_FLAGS", "")
 
 
-def is_multiprocess() -> bool:
-    """Returns whether this process may be one of several in its job."""
-    return _detect_job().processes != 1
-
-
 def _detect_job() -> clusters.Job:
     if os.environ.get("JAX_NUM_PROCESSES") == "1":
         return clusters.Job()  # the last process of a supervised job, on any cluster

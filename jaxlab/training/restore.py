@@ -99,7 +99,6 @@ def restore_state(
     tokenizer: Tokenizer,
     log: Sink = print,
     snapshots: snapshot.Snapshots | None = None,
-    frozen: bool = True,
 ) -> tuple[State, int] | None:
     """Restores the latest valid state, for the program's strategy and replica count.
 
@@ -109,7 +108,6 @@ def restore_state(
         tokenizer: its tokenizer.
         log: receives messages about corruption, conversions and snapshots.
         snapshots: a snapshot that is newer than every checkpoint is preferred.
-        frozen: also load the frozen weights from `init.path`.
 
     Returns:
         The state and its step, or None if nothing has been saved.
@@ -127,7 +125,7 @@ def restore_state(
         latest = snapshot.describe_latest(snapshots, last, log)
         read_snapshot = partial(snapshot.restore_snapshot, snapshots, after=last)
         sources.insert(0, (*latest, read_snapshot))
-    reload = frozen and _reloads_frozen(program)
+    reload = _reloads_frozen(program)
     for saved, leaves, read in sources:
         if reload and "frozen" in saved:
             _check_frozen(saved["frozen"], expected["frozen"])
@@ -146,16 +144,14 @@ def restore_state(
             if checkpoint.list_steps(checkpoints) == steps:
                 raise
             # The latest checkpoint was corrupt, and an older one has another layout.
-            arguments = program, tokenizer, log, snapshots, frozen
-            return restore_state(checkpoints, *arguments)
+            return restore_state(checkpoints, program, tokenizer, log, snapshots)
         if restored is not None:
             state, step = restored
             # The latest checkpoint was corrupt, so an earlier snapshot may be newer.
             is_fallback = checkpoint.list_steps(checkpoints) != steps
             if is_fallback and snapshots and snapshot.latest_snapshot(snapshots, step):
                 del restored, state  # frees the devices' memory
-                arguments = program, tokenizer, log, snapshots, frozen
-                return restore_state(checkpoints, *arguments)
+                return restore_state(checkpoints, program, tokenizer, log, snapshots)
             if reload:
                 weights = _load_init_weights(program, lora.frozen_to_storage)
                 state = with_frozen(state, weights)

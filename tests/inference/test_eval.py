@@ -102,7 +102,8 @@ def test_named_corpus_is_scored_whatever_a_new_run_trained_with(
     tokens = make_conversations(5, longest)
     chosen = corpus_loss.choose_sequences(model, tokens, context, asked).run
     assert chosen.seq_len == expected
-    assert chosen.data == (options if version == 1 and not asked else config.Data())
+    plain = config.Data(overlong="truncate")
+    assert chosen.data == (options if version == 1 and not asked else plain)
 
 
 @pytest.mark.slow

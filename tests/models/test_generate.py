@@ -19,7 +19,7 @@ from jaxlab.core import sampling
 from jaxlab.data.tokenizer import byte_tokenizer
 from jaxlab.errors import ConfigError
 from jaxlab.models import generate, gpt, hf, kv_cache
-from jaxlab.models.kv_cache import empty_backend_cache
+from jaxlab.models.kv_cache import empty_backend_cache, empty_cache
 from jaxlab.parallel.mesh import make_mesh, partition_spec
 from tests.models.support.gpt import MODELS, SMALL, forward, make_model, tokens
 from tests.support.cases import slow_after
@@ -383,7 +383,7 @@ def test_sharded_params_generate_the_same_tokens(capfd):
         np.testing.assert_array_equal(
             generate_array(model, params, **SAMPLING), expected
         )
-        cache = generate.new_cache(model, 4, 32)
+        cache = jax.jit(lambda: generate._shard_cache(empty_cache(model, 4, 32)))()
         zeros_b = np.zeros(4, np.int32)
         token_b, _, cache = generate.decode(
             model, params, cache, zeros_b, zeros_b, KEY, **SAMPLING, vocab=None

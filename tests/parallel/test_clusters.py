@@ -139,13 +139,13 @@ def test_tpu_host_count_comes_from_the_metadata(monkeypatch, hosts):
     monkeypatch.delenv("TPU_SKIP_MDS_QUERY", raising=False)
     monkeypatch.setattr(cloud_tpu_cluster, "running_in_cloud_tpu_vm", True)
     monkeypatch.setattr(cloud_tpu_cluster, "get_metadata", lambda k: (metadata[k], 200))
-    assert distributed.is_multiprocess() == (hosts > 1)
+    assert distributed._detect_job().processes == hosts
 
     def refuse(key):
         raise ConnectionError(key)
 
     monkeypatch.setattr(cloud_tpu_cluster, "get_metadata", refuse)
-    assert not distributed.is_multiprocess()
+    assert distributed._detect_job().processes == 1
 
 
 def start():
@@ -183,7 +183,7 @@ def test_kubernetes_job_size_from_the_api(monkeypatch):
         return types.SimpleNamespace(spec=types.SimpleNamespace(parallelism=pods))
 
     monkeypatch.setattr(K8sCluster, "_job", lambda: job(1))
-    assert not distributed.is_multiprocess()
+    assert distributed._detect_job().processes == 1
     start()
     monkeypatch.setattr(K8sCluster, "_job", lambda: job(3))
     result = clusters.detect_cluster(os.environ)

@@ -136,4 +136,4 @@ def test_multi_process_jobs_are_detected(monkeypatch, environment, several):
         monkeypatch.delenv(name, raising=False)
     for name, value in environment.items():
         monkeypatch.setenv(name, value)
-    assert distributed.is_multiprocess() == several
+    assert (distributed._detect_job().processes != 1) == several

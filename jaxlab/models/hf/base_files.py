@@ -4,7 +4,6 @@ Without a usable `tokenizer_config.json` from a base model, an export names the 
 `PreTrainedTokenizerFast`, which pads on the right by default.
 """
 
-import json
 from collections.abc import Iterable, Iterator
 from functools import partial
 from pathlib import Path
@@ -33,7 +32,7 @@ from jaxlab.models.hf.weight_map import (
     get_tensor_mapping,
     text_tensor_name,
 )
-from jaxlab.storage import AnyPath, read_ranges
+from jaxlab.storage import AnyPath
 from jaxlab.system.logs import get_logger
 
 logger = get_logger(__name__)
@@ -168,11 +167,7 @@ def _list_vision_tensors(
         values = tensor._replace(shape=[1, *shape]).values()
         return values.reshape(shape).astype(jnp.dtype(dtype))
 
-    headers = {}  # `StoredTensor` has the shape of a convolution as that of a matrix
     for name, tensor in stored.items():
         if text_tensor_name(name) is None and tensor.dtype in FLOAT_DTYPES:
-            if name not in headers:
-                size = int.from_bytes(read_ranges(tensor.path, [0], [8])[0], "little")
-                headers |= json.loads(read_ranges(tensor.path, [8], [size])[0])
-            shape = tuple(headers[name]["shape"])
+            shape = tuple(tensor.stored_shape)
             yield name, shape, partial(fetch, tensor, shape)

@@ -34,6 +34,8 @@ class StoredTensor(NamedTuple):
     path: AnyPath
     offset: int
     """The position of its first byte in the file."""
+    stored_shape: list[int]
+    """Its shape before any flattening or padding."""
     padding: np.ndarray | None = None
     """Rows that follow those in the file; `shape` includes them."""
 
@@ -125,9 +127,9 @@ def _parse_header(path: AnyPath, size: int) -> dict[str, StoredTensor]:
         fits = dtype is None or last - first == math.prod(shape) * dtype.itemsize
         if first != end or not fits:
             raise ValueError(f"tensor {name} has wrong offsets")
-        if len(shape) > 2:
-            shape = [shape[0], math.prod(shape[1:])]
-        tensors[name] = StoredTensor(entry["dtype"], shape, path, 8 + length + end)
+        flat = [shape[0], math.prod(shape[1:])] if len(shape) > 2 else shape
+        offset = 8 + length + end
+        tensors[name] = StoredTensor(entry["dtype"], flat, path, offset, shape)
         end = last
     if size != 8 + length + end:
         raise ValueError(f"it has {size} bytes instead of {8 + length + end}")

@@ -7,6 +7,7 @@ import jax
 import numpy as np
 from jax.tree_util import KeyPath
 
+from jaxlab.core.lora import weight_name
 from jaxlab.core.param_types import AdaptedMatrix
 from jaxlab.errors import UserError
 from jaxlab.models.hf.base_model import inspect_model
@@ -42,7 +43,7 @@ def save_adapter(
     model = checkpoint.model
     params = checkpoint.params
     leaves = jax.tree.leaves_with_path(params["text"], is_leaf=_is_adapted)
-    tuned = {_format_path(path): x.adapter for path, x in leaves if _is_adapted(x)}
+    tuned = {weight_name(path): x.adapter for path, x in leaves if _is_adapted(x)}
     if not tuned:
         raise UserError(
             "the run has no adapters (--policy.lora.rank); export the whole model"
@@ -54,7 +55,7 @@ def save_adapter(
     for path, changed in jax.tree.leaves_with_path(differs["text"]):
         if changed:
             raise UserError(
-                f"{_format_path(path)} differs from that of {checkpoint.base}, which "
+                f"{weight_name(path)} differs from that of {checkpoint.base}, which "
                 "an adapter cannot express; export the whole model"
             )
     base = inspect_model(checkpoint.base)
@@ -96,7 +97,3 @@ def _differs(params: Any, path: KeyPath, stored: jax.Array) -> bool:
 
 def _is_adapted(x: object) -> bool:
     return isinstance(x, AdaptedMatrix)
-
-
-def _format_path(path: KeyPath) -> str:
-    return jax.tree_util.keystr(path, simple=True, separator="/")
