@@ -23,24 +23,22 @@ from __future__ import annotations
 import contextlib
 import gzip
 import hashlib
+import itertools
 import os
 import platform
-import posixpath
 import re
 import sysconfig
 from collections.abc import Callable, Sequence, Set
-from pathlib import Path, PurePosixPath
+from pathlib import Path
 
 from jaxlab.data import hf_datasets, walk
 from jaxlab.data import manifest as reasons
 from jaxlab.data.chat import Conversation
-from jaxlab.data.documents import CorpusFile, has_loss_mask
-from jaxlab.data.documents import Document as Document
-from jaxlab.data.documents import ReadOptions as ReadOptions
-from jaxlab.data.documents import read_file as read_file
+from jaxlab.data.documents import CorpusFile, ReadOptions, has_loss_mask, read_file
 from jaxlab.data.manifest import Entry, Manifest
 from jaxlab.data.readers import RECORD_SUFFIXES, format_suffix, wrap_read_errors
 from jaxlab.data.report import Report
+from jaxlab.data.sharded_array import map_files
 from jaxlab.data.splits import assign_files
 from jaxlab.errors import UserError
 from jaxlab.storage import AnyPath, as_path, is_url
@@ -158,31 +156,24 @@ def select_text(manifest: Manifest, release: str) -> Manifest:
 
 def _skip_runs(manifest: Manifest) -> Manifest:
     """Skips the files in the folders of runs, which grow while they train."""
-    names = {entry.name for entry in manifest.entries}
-    ancestors = {
-        folder: {str(x) for x in PurePosixPath(folder, "file").parents}
-        for folder in {posixpath.dirname(entry.name) for entry in manifest.used}
-    }
-    folders = set().union(*ancestors.values())
+    names = {f"/{entry.name}" for entry in manifest.entries}
+    folders = {name[: x.start()] for name in names for x in re.finditer("/", name)}
 
     def exists(folder: str, child: str) -> bool:
-        name = str(PurePosixPath(folder, child))
+        name = f"{folder}/{child}"
         if manifest.kind == "folder":
             return name in names or name in folders
         # A glob lists only its matches, and may name files of a run on purpose.
-        return folder != "." and (manifest.root / name).exists()
+        return bool(folder) and (manifest.root / name[1:]).exists()
 
-    runs = {
-        folder
-        for folder in folders
-        if any(exists(folder, a) and exists(folder, b) for a, b in RUN_MARKERS)
-    }
+    def is_run(folder: str) -> bool:
+        return any(exists(folder, a) and exists(folder, b) for a, b in RUN_MARKERS)
 
-    def find_reason(entry: Entry) -> str:
-        is_in_run = runs & ancestors[posixpath.dirname(entry.name)]
-        return reasons.RUN_FOLDER if is_in_run else ""
-
-    return manifest.skip(find_reason)
+    verdicts = map_files(is_run, folders, is_url(manifest.root))
+    runs = tuple(f"{folder}/" for folder in itertools.compress(folders, verdicts))
+    return manifest.skip(
+        lambda x: reasons.RUN_FOLDER if f"/{x.name}".startswith(runs) else ""
+    )
 
 
 def select_conversations(manifest: Manifest, options: ReadOptions) -> Manifest:
@@ -217,7 +208,7 @@ def select_conversations(manifest: Manifest, options: ReadOptions) -> Manifest:
 
 def _has_conversations(entry: Entry, options: ReadOptions) -> bool:
     """Returns whether a file's first document is one; tokenizing reports any error."""
-    options = options._replace(render=lambda messages: Conversation("any"))
+    options = options._replace(render=lambda messages, notes: [Conversation("any")])
     with contextlib.suppress(UserError):
         for document in read_file(CorpusFile(entry.path, entry.name), options):
             return has_loss_mask(document.text)

@@ -7,7 +7,7 @@ from jaxlab.data import id_columns, readers
 from jaxlab.data.chat import layouts
 from jaxlab.data.chat.messages import Messages, parse_cell
 from jaxlab.data.chat.template import Conversation
-from jaxlab.data.chat.turns import Renderer, join_pair
+from jaxlab.data.chat.turns import join_pair
 from jaxlab.data.report import Report
 from jaxlab.data.splits import RowHash, hash_messages, hash_text
 from jaxlab.errors import UserError
@@ -44,9 +44,9 @@ class ReadOptions(NamedTuple):
     """The record field that holds the text; may be nested (`message.text`)."""
     encoding: str | None = None
     """A Python codec name; None: detect by byte-order mark, else UTF-8."""
-    render: Callable[[Any], str] | None = None
-    """Renders the messages of records without `text_field` (see `chat.make_renderer`);
-    None: only prompt and response pairs are accepted."""
+    render: Callable[[Messages, list[str]], list[Conversation]] | None = None
+    """The `chat.Renderer` for records without `text_field`; None: only prompt and
+    response pairs are accepted."""
     columns: tuple[str, ...] = ()
     """A column mapping, such as `("prompt=Frage", "response=Antwort")`."""
     split_by_line: bool = False
@@ -200,7 +200,7 @@ def _convert_record(
                 return None
             if field != "text":
                 notes.append(f'converted: a row without "{field}" is a conversation')
-            return _render_conversation(messages, options.render, notes)
+            return _render_conversation(messages, options, notes)
     if not mapping and (isinstance(text, list) or not text):
         if (parsed := id_columns.parse_ids(row, field)) is not None:
             layouts.note_unused_columns(row, {*parsed[1]}, notes)
@@ -220,13 +220,10 @@ def _convert_record(
 
 
 def _render_conversation(
-    messages: Messages, render: Callable[[Any], str] | None, notes: list[str]
+    messages: Messages, options: ReadOptions, notes: list[str]
 ) -> list[str]:
-    if isinstance(render, Renderer):
-        texts = render.render_documents(messages, notes)
-    elif render is not None:
-        texts = [text for text in [render(messages)] if text]
-    elif (texts := join_pair(messages, notes)) is None:
+    render = options.render or join_pair
+    if (texts := render(messages, notes)) is None:
         raise UserError(
             "it is a conversation, but the tokenizer has no chat template: pass a chat"
             " model's tokenizer with --data.tokenizer, or use prompt and completion"
@@ -235,8 +232,7 @@ def _render_conversation(
     if not texts:
         notes.append("dropped row: no response to train on")
     for text in texts:
-        if isinstance(text, Conversation):
-            text.hashes = hash_messages(messages)
+        text.hashes = hash_messages(messages)
     return [*map(_check_unicode, texts)]
 
 

@@ -83,8 +83,8 @@ def write_documents(
 
     Args:
         folder: the output folder.
-        documents: each with its split: "train", "eval", "test" (skipped), or None to
-            hold out the last `fraction` of its characters.
+        documents: each with its split: "train", "eval", or None to hold out the
+            last `fraction` of its characters.
         fraction: see `documents`.
         tokenizer: the tokenizer.
         with_flags: whether any document of the corpus has a loss mask.
@@ -233,7 +233,7 @@ def _chunk_documents(
             head = min(round(len(text) * (1 - fraction)), len(text) - 1)
             yield from _chunk_text("train", text, 0, head)
             yield from _chunk_text("eval", text, head, len(text))
-        elif split != "test":
+        else:
             yield from _chunk_text(split, text, 0, len(text))
 
 
@@ -281,15 +281,12 @@ def _batch_chunks(chunks: Iterable[_Chunk]) -> Iterator[list[_Chunk]]:
         yield batch
 
 
-def show_progress(
-    documents: Iterable[Document], task: str, total: int | None = None
-) -> Iterator[Document]:
+def show_progress(documents: Iterable[Document], task: str) -> Iterator[Document]:
     """Shows a progress bar for slow passes, updated rarely if stderr is not a TTY."""
     from tqdm import tqdm
 
     with tqdm(
         desc=task,
-        total=total,
         unit=" characters",
         unit_scale=True,
         delay=2,

@@ -4,8 +4,6 @@ A Hub dataset is named `OWNER/NAME[@REVISION][:CONFIG[:SPLIT]]`. The library `da
 builds it once for each commit, and from then on it is read like any saved folder.
 """
 
-import contextlib
-import functools
 import hashlib
 import importlib
 import importlib.util
@@ -23,7 +21,6 @@ from jaxlab.data.splits import split_from_name
 from jaxlab.errors import UserError, format_missing_extra
 from jaxlab.storage import AnyPath
 from jaxlab.system import logs
-from jaxlab.system.files import absolute_path
 
 logger = logs.get_logger(__name__)
 
@@ -98,32 +95,10 @@ def _list_shards(folder: AnyPath) -> set[AnyPath] | None:
 
 
 def _list_split(folder: AnyPath) -> set[AnyPath]:
-    text = (folder / _STATE).read_bytes()
-    state = json.loads(text)
+    state = json.loads((folder / _STATE).read_bytes())
     if state.get("_indices_data_files"):  # written by datasets 1.x; later ones skip it
         raise ValueError("its rows are selected by an index file")
-    names = (
-        _load_shard_names(absolute_path(folder), text)
-        if isinstance(folder, Path)
-        else ()
-    )
-    return {folder / x for x in names or [x["filename"] for x in state["_data_files"]]}
-
-
-@functools.lru_cache(maxsize=64)
-def _load_shard_names(folder: Path, state: bytes) -> tuple[str, ...]:
-    """Returns the files that `datasets` opens; () if it is not installed or fails.
-
-    Errors are ignored, because `datasets` also fails for harmless reasons, such as an
-    output format that is not installed. If a file is corrupt, jaxlab's reader reports
-    the fault later, with its location.
-    """
-    del state  # part of the cache's key
-    with contextlib.suppress(Exception):
-        datasets = importlib.import_module("datasets")
-        files = datasets.load_from_disk(str(folder), keep_in_memory=False).cache_files
-        return tuple(os.path.relpath(file["filename"], folder) for file in files)
-    return ()
+    return {folder / shard["filename"] for shard in state["_data_files"]}
 
 
 def is_hub_dataset(corpus: str) -> bool:

@@ -113,23 +113,17 @@ def find_left_out(messages: Iterable[str], paths: Container[str]) -> set[str]:
 def format_example(
     tokenizer: Tokenizer, ids: np.ndarray, flags: np.ndarray
 ) -> Iterator[str]:
-    """Yields the first conversation: a line for each run of its loss mask."""
-    flags = np.asarray(flags[:_EXAMPLE_TOKENS])
-    starts = [0, *np.flatnonzero(flags[1:] & DOCUMENT_START) + 1, len(flags)]
+    """Yields a conversation: a line for each run of its loss mask."""
+    mask = np.asarray(flags[:_EXAMPLE_TOKENS]) & IN_LOSS > 0
     decode = getattr(tokenizer, "spelled", tokenizer.decode)
-    for start, stop in itertools.pairwise(starts):
-        mask = flags[start:stop] & IN_LOSS > 0
-        if mask.all() or not mask.any():  # plain text, or no response
-            continue
-        edges = [0, *np.flatnonzero(mask[1:] != mask[:-1]) + 1, len(mask)]
-        runs = list(itertools.pairwise(edges))
-        yield f"example with its loss mask ({mask.sum():,} of {len(mask):,} tokens):"
-        for a, b in runs[:_EXAMPLE_PARTS]:
-            text = decode(ids[start + a : start + b])
-            half = _EXAMPLE_WIDTH // 2
-            if len(text) > _EXAMPLE_WIDTH:
-                text = f"{text[:half]} \u2026 {text[-half:]}"
-            yield f"  {'loss   ' if mask[a] else 'context'} {text!r}"
-        if len(runs) > _EXAMPLE_PARTS:
-            yield f"  and {len(runs) - _EXAMPLE_PARTS} more parts"
-        return
+    edges = [0, *np.flatnonzero(mask[1:] != mask[:-1]) + 1, len(mask)]
+    runs = list(itertools.pairwise(edges))
+    yield f"example with its loss mask ({mask.sum():,} of {len(mask):,} tokens):"
+    for start, stop in runs[:_EXAMPLE_PARTS]:
+        text = decode(ids[start:stop])
+        half = _EXAMPLE_WIDTH // 2
+        if len(text) > _EXAMPLE_WIDTH:
+            text = f"{text[:half]} \u2026 {text[-half:]}"
+        yield f"  {'loss   ' if mask[start] else 'context'} {text!r}"
+    if len(runs) > _EXAMPLE_PARTS:
+        yield f"  and {len(runs) - _EXAMPLE_PARTS} more parts"

@@ -9,6 +9,8 @@ from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import numpy as np
+
 from jaxlab.data.readers import RECORD_SUFFIXES, format_suffix
 
 SPLIT_KEYWORDS = {
@@ -110,12 +112,23 @@ class SplitRule(NamedTuple):
     """Keys below it are held out; None: the split is by files or by position."""
     common_prompts: frozenset[int] = frozenset()
     """Prompts that so many rows share that these rows are split one by one."""
-    reserved: frozenset[int] = frozenset()
-    """The keys of the rows of validation files, which are never trained on."""
+    reserved: np.ndarray = np.empty(0, np.uint64)
+    """The sorted hashes of the rows of validation files, and of their prompts."""
 
     def get_key(self, hashes: RowHash) -> int:
         """Returns the hash that all rows share which must be in one split."""
         return hashes.row if hashes.prompt in self.common_prompts else hashes.prompt
+
+    def is_reserved(self, hashes: RowHash) -> bool:
+        """Returns whether a row must not be trained on, as a validation file has it."""
+        key = self.get_key(hashes)
+        return _contains(self.reserved, key) or _contains(self.reserved, hashes.row)
+
+
+def _contains(ordered: np.ndarray, value: int) -> bool:
+    if not len(ordered) or value > ordered[-1]:
+        return False
+    return ordered[ordered.searchsorted(np.uint64(value))] == value
 
 
 def hash_messages(messages: Sequence[Mapping[str, Any]]) -> RowHash:
@@ -142,13 +155,13 @@ def sample_rows(rows: Collection[RowHash]) -> set[RowHash]:
 
 
 def choose_rule(
-    sample: Collection[RowHash], validation: Collection[RowHash], fraction: float | None
+    sample: Collection[RowHash], validation: np.ndarray, fraction: float | None
 ) -> SplitRule:
     """Returns the rule for a corpus.
 
     Args:
         sample: `sample_rows` of its rows outside of validation files.
-        validation: all rows of validation files.
+        validation: uint64 [rows, 2], the `RowHash` of all rows of validation files.
         fraction: the fraction to hold out by hash, which is adjusted so that each split
             gets a row; None: no row is held out that way.
     """
@@ -156,12 +169,13 @@ def choose_rule(
     total = counts.total()
     # A twentieth of the rows; a small corpus may repeat a prompt more often than that.
     limit = max(total / 20, min(total / 3, 20), 1)
-    common = {prompt for prompt, count in counts.items() if count > limit}
-    validation_prompts = {x.prompt for x in validation}
-    if sum(counts[prompt] for prompt in validation_prompts - common) > total / 2:
-        common |= validation_prompts  # too little would be left to train on
-    rule = SplitRule(common_prompts=frozenset(common))
-    rule = rule._replace(reserved=frozenset(map(rule.get_key, validation)))
+    common = frozenset(prompt for prompt, count in counts.items() if count > limit)
+    reserved = np.sort(validation, axis=None)
+    shared = [x for x in counts.keys() - common if _contains(reserved, x)]
+    if sum(counts[prompt] for prompt in shared) > total / 2:
+        # Too little would be left to train on, so only whole rows are reserved.
+        reserved = np.sort(validation[:, 1])
+    rule = SplitRule(None, common, reserved)
     keys = set(map(rule.get_key, sample))
     if fraction is None or len(keys) < 2:
         return rule

@@ -30,7 +30,7 @@ SCHEMA = {"name": "tides", "parameters": {"type": "object"}}
 def renderers(tmp_path_factory):
     root = tmp_path_factory.mktemp("tokenizers")
     return {
-        style: chat.make_renderer(make_tokenizer(root / style, template))
+        style: chat.Renderer(make_tokenizer(root / style, template))
         for style, template in TEMPLATES.items()
     }
 

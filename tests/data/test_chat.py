@@ -70,7 +70,7 @@ def test_supported_layouts_parse_to_the_same_messages(row):
 
 def test_assistant_spans_are_inferred_from_the_template(tokenizer):
     template = chat.Template(load_tokenizer(tokenizer))
-    text = template.conversation(CONVERSATION)
+    [text] = chat.Renderer(load_tokenizer(tokenizer))(chat.Messages(CONVERSATION), [])
     assert text.startswith("<|im_start|>user\nhello<|im_end|>\n<|im_start|>assistant\n")
     answers = [text[start:stop] for start, stop in text.answers]
     assert answers == ["world<|im_end|>\n", "no<|im_end|>\n"]

@@ -15,8 +15,8 @@ import pytest
 
 from jaxlab import data, storage
 from jaxlab.data import corpora
-from jaxlab.data.corpora import Document, corpus_version
-from jaxlab.data.documents import CorpusFile
+from jaxlab.data.corpora import corpus_version
+from jaxlab.data.documents import CorpusFile, Document
 from jaxlab.data.token_files import fetch, job
 from jaxlab.errors import UserError
 from tests.data.support.corpora import read_corpus

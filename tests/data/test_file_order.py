@@ -178,7 +178,7 @@ def load_as_release(corpus, monkeypatch):
 
     with monkeypatch.context() as patch:
         patch.setattr(job, "_write_meta", write_old_meta)
-        patch.setattr("jaxlab.data.token_files.cache.make_split_key", lambda *_: {})
+        patch.setattr("jaxlab.data.token_files.cache.split_key", lambda *_: {})
         return data.load(corpus, split_by_line=True)
 
 
@@ -198,14 +198,19 @@ def test_stored_and_new_runs_each_get_their_split(has_cache, monkeypatch):
 
 
 @pytest.mark.parametrize("name", ["lines.jsonl", "indented.json", "rows.csv"])
-def test_a_releases_cache_stays_in_use_if_no_records_share_a_line(name, monkeypatch):
+def test_both_splits_by_name_agree_if_no_records_share_a_line(name, monkeypatch):
     corpus = write_corpus("rows", name, draw_rows(random.Random(0), "pairs", 200))
     released = load_as_release(corpus, monkeypatch)
-    assert (
-        data.load(corpus, release="0.8").meta["location"] == released.meta["location"]
-    )
-    again = data.load(corpus, cache="new", release="0.8")
-    assert again.content_hash == released.content_hash
+    for cache in None, "new":
+        again = data.load(corpus, cache=cache, release="0.8")
+        assert again.content_hash == released.content_hash
+
+
+def test_a_run_of_0_8_never_gets_a_cached_split_by_line(monkeypatch):
+    rows = draw_rows(random.Random(0), "pairs", 200)
+    corpus = write_corpus("rows", "one-line.json", rows, files=2)
+    assert load_as_release(corpus, monkeypatch).meta["documents"]["eval"] == 100
+    assert data.load(corpus, release="0.8").meta["documents"]["eval"] < 10
 
 
 def test_error_in_one_line_json_names_the_line():

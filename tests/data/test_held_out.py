@@ -181,3 +181,21 @@ def test_the_hashes_in_memory_do_not_grow_with_the_rows(monkeypatch):
     tokens = data.load(write("a.jsonl", make_pairs(range(3000))))
     assert max(sizes) == 8 * 32 + 1
     assert 15 <= tokens.meta["documents"]["eval"] <= 45
+
+
+def test_validation_rows_of_several_parts_take_two_integers_each(monkeypatch):
+    rules = []
+    choose_rule = splits.choose_rule
+
+    def record_rule(*arguments):
+        rules.append(choose_rule(*arguments))
+        return rules[-1]
+
+    monkeypatch.setattr(splits, "choose_rule", record_rule)
+    monkeypatch.setattr(job, "_PART_BYTES", 1)
+    write("set/train.jsonl", make_pairs(range(300), 2))
+    write("set/val-1.jsonl", make_pairs(range(50)))
+    write("set/val-2.jsonl", make_pairs(range(250, 400)))
+    tokens = data.load("set")
+    assert read_prompts(tokens, "train") == {f"Order {n}" for n in range(50, 250)}
+    assert rules[0].reserved.nbytes == 200 * 16

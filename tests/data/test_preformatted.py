@@ -34,7 +34,7 @@ def read(tmp_path):
     """Returns a function from a row to its text and loss mask, and the report."""
 
     def read(row, style="chatml"):
-        render = chat.make_renderer(make_tokenizer(tmp_path / style, STYLES[style]))
+        render = chat.Renderer(make_tokenizer(tmp_path / style, STYLES[style]))
         report = Report()
         file = write_rows(tmp_path / "a.jsonl", [row])
         [(_, text)] = read_corpus(file, render=render, report=report)
@@ -148,7 +148,7 @@ REPLY = {"role": "assistant", "content": "Ahoy"}
     ],
 )
 def test_preference_pairs_are_named_with_a_remedy_that_works(tmp_path, row, option):
-    render = chat.make_renderer(make_tokenizer(tmp_path / "model", STYLES["chatml"]))
+    render = chat.Renderer(make_tokenizer(tmp_path / "model", STYLES["chatml"]))
     write_rows(tmp_path / "a.jsonl", [row])
     pyarrow.parquet.write_table(
         pyarrow.Table.from_pylist([row]), tmp_path / "a.parquet"

@@ -557,8 +557,8 @@ def test_unrecognized_binary_layouts_are_rejected():
 
 
 def test_a_held_out_split_without_targets_is_rejected():
-    for name, labels in ("train", [-100, 2, 3]), ("val", [1, -100, -100]):
-        write_rows(f"{name}.jsonl", [{"input_ids": [1, 2, 3], "labels": labels}] * 2)
+    write_rows("train.jsonl", [{"input_ids": [1, 2, 3], "labels": [-100, 2, 3]}] * 2)
+    write_rows("val.jsonl", [{"input_ids": [4, 5, 6], "labels": [4, -100, -100]}] * 2)
     tokens = data.load("train.jsonl", validation="val.jsonl")
     with pytest.raises(UserError, match="no held-out token is in the loss"):
         data.eval_batches(tokens.eval, length=4, batch=1, flags=tokens.flags("eval"))

@@ -194,7 +194,9 @@ def test_loss_mask_matches_transformers_assistant_mask(tmp_path):
 
 
 def assistant_turns(folder, conversation):
-    text = chat.Template(load_tokenizer(folder)).conversation(conversation)
+    """Returns the turns in the loss of the document that has the whole conversation."""
+    messages = chat.parse_conversation({"messages": conversation})
+    text = chat.Renderer(load_tokenizer(folder))(messages, [])[-1]
     return [text[start:stop] for start, stop in text.answers]
 
 
@@ -229,9 +231,8 @@ def test_tools_are_passed_to_the_template(tmp_path):
         "messages": make_conversation("rain?", "no"),
         "tools": json.dumps([TOOL | {"x": None}]),
     }
-    text = chat.make_renderer(load_tokenizer(qwen(tmp_path)))(
-        chat.parse_conversation(row)
-    )
+    render = chat.Renderer(load_tokenizer(qwen(tmp_path)))
+    [text] = render(chat.parse_conversation(row), [])
     assert text.startswith(f"<|im_start|>system\n{json.dumps([TOOL])}<|im_end|>\n")
     for tools in "a hammer", None, "3":
         assert chat.parse_conversation(row | {"tools": tools}).tools is None

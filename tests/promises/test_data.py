@@ -173,10 +173,9 @@ def test_token_cache_is_reused(
     (stored,) = Path().glob(pattern)
     stored = read_samples.relocate_tokens(stored, tmp_path / corpus, tokenizer)
     mtimes = {path: path.stat().st_mtime_ns for path in stored.iterdir()}
-    options = {"cache": stored.parent, "release": "0.2", "keep_outdated": True}
-    prepared = data.load(corpus, tokenizer, eval_fraction=0.2, **options).meta[
-        "location"
-    ]
+    options = {"cache": stored.parent, "eval_fraction": 0.2}
+    options |= {"release": "0.8", "keep_outdated": True, "split_by_line": True}
+    prepared = data.load(corpus, tokenizer, **options).meta["location"]  # as its run
     assert prepared == str(stored)
     assert mtimes == {path: path.stat().st_mtime_ns for path in stored.iterdir()}
     data.open_tokens(prepared, verify=True)

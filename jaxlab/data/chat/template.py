@@ -6,9 +6,8 @@ so they run in Jinja's sandbox.
 
 import itertools
 import json
-import os
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from typing import Any
 
@@ -36,34 +35,6 @@ class Conversation(ChatText):
 def get_chat_template(tokenizer: object) -> str | list[dict[str, str]] | None:
     """Returns the source of the tokenizer's chat template(s), or None."""
     return getattr(tokenizer, "settings", {}).get("chat_template") or None
-
-
-def end_of_turn_id(tokenizer: Any) -> int | None:
-    """Returns the id of the end-of-turn token, which may differ from `eos`.
-
-    Returns None if there is no usable chat template, or it ends turns with plain text.
-    """
-    probe = [{"role": "user", "content": "a"}, {"role": "assistant", "content": "b"}]
-    try:
-        text = Template(tokenizer).conversation(probe)
-    except UserError:  # no template, or it rejects this conversation
-        return None
-    ids = [
-        token
-        for start, stop in text.answers
-        for token in tokenizer.encode(ChatText(text[start:stop])).tolist()
-    ]
-    special_ids = [token for token in ids if not tokenizer.decode([token])]
-    return special_ids[-1] if special_ids else None
-
-
-def list_stop_ids(tokenizer: Tokenizer, inherited: Iterable[int] = ()) -> list[int]:
-    """Returns the tokens that end a completion: EOS, a turn's end and `inherited`."""
-    stop_ids = {tokenizer.eos, *inherited}
-    end_of_turn = end_of_turn_id(tokenizer)
-    if end_of_turn is not None:
-        stop_ids.add(end_of_turn)
-    return sorted(stop_ids)
 
 
 class Template:
@@ -113,24 +84,6 @@ class Template:
         """
         return ChatText("".join(self._render_parts(messages, ask, tools, values)))
 
-    def conversation(
-        self,
-        messages: Sequence[Message],
-        tools: Sequence[Mapping[str, Any]] | None = None,
-        **values: Any,
-    ) -> Conversation:
-        """Renders a conversation and locates the assistant's turns.
-
-        These are the template's `{% generation %}` blocks. If it has none, a turn
-        starts after the generation prompt and includes the end-of-turn text, so that
-        the model learns to stop.
-        """
-        rendered = self.mark_generation(messages, tools, **values)
-        if not rendered.answers:
-            values = {"tools": tools, **values}
-            rendered.answers = tuple(self._infer_spans(messages, rendered, values))
-        return rendered
-
     def mark_generation(
         self,
         messages: Sequence[Message],
@@ -157,57 +110,6 @@ class Template:
         except Exception as error:  # a template is a program, and can raise anything
             raise UserError(f"the chat template rejected it: {error}") from None
         return text.split(_GENERATED)
-
-    def _infer_spans(
-        self, messages: Sequence[Message], rendered: str, values: dict[str, Any]
-    ) -> Iterator[tuple[int, int]]:
-        prompted = self.text(messages, True, **values)
-        header = prompted[len(rendered) :] if prompted.startswith(rendered) else ""
-        for index, message in enumerate(messages):
-            if message.get("role") != "assistant":
-                continue
-            after = self.text(messages[: index + 1], **values)
-            if index:
-                history = self.text(messages[:index], **values)
-                before = self.text(messages[:index], True, **values)
-            else:  # a template may not accept an empty conversation
-                history = ""
-                begins = after.find(header)
-                before = after[: begins + len(header)] if header and begins >= 0 else ""
-            # The generation prompt may open a "<think>" block that the text lacks.
-            start = len(os.path.commonprefix([before, rendered]))
-            if start < len(before) and start <= len(history):
-                continue
-            stop = self._find_turn_end(message, rendered, start, after)
-            if stop > start:
-                yield start, stop
-
-    def _find_turn_end(
-        self, message: Message, rendered: str, start: int, after: str
-    ) -> int:
-        """Returns the offset in `rendered` at which an assistant's turn ends.
-
-        Some templates drop the reasoning of earlier turns. Such a turn is not what the
-        assistant generated, so the result is `start`, which gives it an empty span.
-
-        Args:
-            message: the assistant's message.
-            rendered: the rendering of the whole conversation.
-            start: the offset in `rendered` at which the turn begins.
-            after: the rendering of the conversation up to and including `message`.
-        """
-        for end in (after, after.rstrip()):
-            if rendered.startswith(end):
-                return len(end)
-        contents = [message.get(field) for field in ("content", *REASONING_FIELDS)]
-        contents = [text.strip() for text in contents if isinstance(text, str)]
-        for offset in range(min(start, len(after)), len(after)):
-            if after[offset] == rendered[start : start + 1] and rendered.startswith(
-                after[offset:], start
-            ):
-                kept = all(text in after[offset:] for text in contents)
-                return start + len(after) - offset if kept else start
-        return start
 
 
 def _alias_reasoning(message: Message) -> dict[str, Any]:

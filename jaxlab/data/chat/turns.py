@@ -14,14 +14,14 @@ import itertools
 import json
 import os
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from jaxlab.data.chat import preformatted
 from jaxlab.data.chat.messages import Message, Messages, is_blank
 from jaxlab.data.chat.template import Conversation, Template
 from jaxlab.data.report import AS_CONTEXT, IN_THE_LOSS
-from jaxlab.data.tokenizer import Tokenizer
+from jaxlab.data.tokenizer import ChatText, Tokenizer
 from jaxlab.errors import UserError
 
 _MARK = "\u2063jaxlabmark"  # text that no template or message has
@@ -68,13 +68,7 @@ class Renderer:
     def _markup(self) -> preformatted.Markup | None:
         return _probe_markup(self._template, self._dialect)
 
-    def __call__(self, messages: Sequence[Message]) -> Conversation:
-        """Returns `Template.conversation` of the messages and their tools."""
-        return self._template.conversation(messages, getattr(messages, "tools", None))
-
-    def render_documents(
-        self, messages: Messages, notes: list[str]
-    ) -> list[Conversation]:
+    def __call__(self, messages: Messages, notes: list[str]) -> list[Conversation]:
         """Renders a conversation as documents with loss masks.
 
         Each response is in the loss of exactly one document, unless a line in `notes`
@@ -135,9 +129,29 @@ class Renderer:
         return document
 
 
-def make_renderer(tokenizer: Tokenizer) -> Renderer:
-    """Returns the `render` option of `documents.ReadOptions` for a tokenizer."""
-    return Renderer(tokenizer)
+def end_of_turn_id(tokenizer: Tokenizer) -> int | None:
+    """Returns the id of the end-of-turn token, which may differ from `eos`.
+
+    Returns None if there is no usable chat template, or it ends turns with plain text.
+    """
+    probe = [{"role": "user", "content": "a"}, {"role": "assistant", "content": "b"}]
+    try:
+        documents = Renderer(tokenizer)(Messages(probe), [])
+    except UserError:  # no template, or it rejects this conversation
+        return None
+    answers = [text[start:stop] for text in documents for start, stop in text.answers]
+    ids = tokenizer.encode(ChatText("".join(answers))).tolist()
+    special_ids = [token for token in ids if not tokenizer.decode([token])]
+    return special_ids[-1] if special_ids else None
+
+
+def list_stop_ids(tokenizer: Tokenizer, inherited: Iterable[int] = ()) -> list[int]:
+    """Returns the tokens that end a completion: EOS, a turn's end and `inherited`."""
+    stop_ids = {tokenizer.eos, *inherited}
+    end_of_turn = end_of_turn_id(tokenizer)
+    if end_of_turn is not None:
+        stop_ids.add(end_of_turn)
+    return sorted(stop_ids)
 
 
 def join_pair(messages: Messages, notes: list[str]) -> list[Conversation] | None:
@@ -305,7 +319,7 @@ class _Dialog:
         return self._template.mark_generation(messages, self._tools, **self._values)
 
     def render_documents(self, notes: list[str]) -> list[Conversation]:
-        """Implements `Renderer.render_documents`."""
+        """Implements a call of `Renderer`."""
         count = len(self._messages)
         if not count:
             return []

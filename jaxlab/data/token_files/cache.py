@@ -7,18 +7,18 @@ import os
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from jaxlab import storage
 from jaxlab.data import corpora, hub
 from jaxlab.data import manifest as reasons
 from jaxlab.data.chat import get_chat_template
+from jaxlab.data.documents import ReadOptions
 from jaxlab.data.manifest import Entry, Manifest, describe_skipped_text, format_totals
 from jaxlab.data.report import find_left_out
-from jaxlab.data.token_files import earlier_readers
+from jaxlab.data.token_files.earlier_readers import is_outdated, reading_key, split_key
 from jaxlab.data.token_files.folder import hash_json
 from jaxlab.data.token_files.job import is_complete, write_folder
-from jaxlab.data.token_files.line_splits import make_split_key
 from jaxlab.data.token_files.workers import Workers
 from jaxlab.data.tokenizer import Tokenizer, bos_ids, byte_tokenizer, load_tokenizer
 from jaxlab.errors import ConfigError, UserError
@@ -28,6 +28,23 @@ from jaxlab.system.files import absolute_path
 logger = logs.get_logger(__name__)
 
 _KEY_FORMAT = 1  # changing it invalidates all token files
+
+
+class Options(NamedTuple):
+    """The arguments of `load` that apply to every corpus."""
+
+    eval_fraction: float = 0.01
+    text_field: str = "text"
+    encoding: str | None = None
+    columns: tuple[str, ...] = ()
+    cache: str | storage.AnyPath | None = None
+    workers: Workers = Workers()
+    verify: bool = False
+    keep_outdated: bool = False
+    split_by_line: bool = False
+    release: str = releases.CURRENT
+    main: Manifest | None = None
+    """A mixture's main corpus, whose validation rows the others must not train on."""
 
 
 def prepare(
@@ -90,103 +107,89 @@ def prepare(
         'to be or not'
     """
     check_eval_fraction(eval_fraction)
-    entry = CacheEntry(
-        corpora.find_corpus(corpus),
-        tokenizer,
-        eval_fraction=eval_fraction,
-        text_field=text_field,
-        cache=cache,
-        encoding=encoding,
-        validation=None if validation is None else corpora.find_corpus(validation),
-        columns=columns,
+    options = Options(
+        eval_fraction, text_field, encoding, tuple(columns), cache, Workers(*hosts, ray)
     )
-    folder = entry.fill(Workers(*hosts, ray))
-    entry.account_for_files(_read_meta(folder))
+    manifest = corpora.find_corpus(corpus)
+    held_out = None if validation is None else corpora.find_corpus(validation)
+    entry = CacheEntry(manifest, tokenizer, held_out, options)
+    folder = entry.fill()
+    entry.account_for_files(read_meta(folder))
     return folder
 
 
 class CacheEntry:
-    """The place of a corpus in the cache.
-
-    The arguments are those of `load`, with the manifests of `corpora.find_corpus` in
-    place of the corpora's names. In a mixture, `main` is that of the main corpus, whose
-    validation rows this one must not train on.
-    """
+    """The place of a corpus in the cache; the arguments are those of `load`."""
 
     def __init__(
         self,
         manifest: Manifest,
         tokenizer: str,
-        *,
-        eval_fraction: float,
-        text_field: str,
-        cache: str | storage.AnyPath | None,
-        encoding: str | None,
         validation: Manifest | None,
-        columns: Sequence[str],
-        split_by_line: bool = False,
-        release: str = releases.CURRENT,
-        main: Manifest | None = None,
+        options: Options,
     ):
-        self.tokenizer = resolved = resolve_tokenizer(tokenizer)
-        self._columns = tuple(columns)
-        is_earlier = releases.is_before(release, "0.10")
+        self.tokenizer = resolve_tokenizer(tokenizer)
+        self._options = options
+        is_earlier = releases.is_before(options.release, "0.10")
         if not is_earlier:
-            options = corpora.ReadOptions(text_field, encoding, None, self._columns)
-            manifest = corpora.select_conversations(manifest, options)
-            validation = validation and corpora.select_conversations(
-                validation, options
+            reading = ReadOptions(
+                options.text_field, options.encoding, columns=options.columns
             )
-            main = main and corpora.select_conversations(main, options)
+            manifest = corpora.select_conversations(manifest, reading)
+            if validation is not None:
+                validation = corpora.select_conversations(validation, reading)
         self._manifests = {"files": manifest}
         if validation is not None and validation.corpus != manifest.corpus:
             self._manifests["validation files"] = validation
         files = corpora.list_files(manifest, validation)
-        splits = [file.split for file in files]
-        by_name = split_by_line or is_earlier
-        reserved = [] if by_name or main is None else corpora.list_reserved(main)
-        # A built-in corpus keeps one held-out split, on which all models are compared.
-        by_name |= manifest.kind == "built-in" and not (validation or reserved)
-        self._files = [
-            # Ray's workers have another working directory.
-            file._replace(path=_to_absolute(file.path))
-            for file in (*files, *reserved)
-        ]
-        corpus = manifest.corpus
-        key = {
-            "format": _KEY_FORMAT,
-            "corpus": corpora.absolute_name(corpus),
-            "version": corpora.compute_version(manifest),
-            "tokenizer": getattr(resolved, "fingerprint", resolved),
-            "eval_fraction": eval_fraction,
-            "text_field": text_field,
-            **earlier_readers.reading_key(manifest, validation, splits, self._columns),
-        }
-        if not isinstance(resolved, int) and (start := bos_ids(resolved)):
-            key["start"] = start
-        if template := get_chat_template(resolved):
-            if corpora.has_records(manifest):  # which may be conversations
-                key["template"] = hash_json(template)
-        if encoding is not None:
-            key["encoding"] = encoding
-        if validation is not None:
-            key["validation"] = [validation.corpus, corpora.compute_version(validation)]
-        if main is not None and reserved:
+        key = self._make_key(manifest, validation, [file.split for file in files])
+        by_name = options.split_by_line or is_earlier
+        main = None if by_name else options.main
+        if main is not None and (reserved := corpora.list_reserved(main)):
+            files += reserved
             key["reserved"] = [main.corpus, corpora.compute_version(main)]
-        self._key = key
-        label = re.sub(r"\W+", "-", f"{Path(corpus).name} {Path(tokenizer).stem}")
-        self._label = label.strip("-")[-64:]
-        root = cache or os.environ.get("JAXLAB_CACHE") or "~/.cache/jaxlab"
+        elif manifest.kind == "built-in" and validation is None:
+            by_name = True  # so that all models are compared on the same files
+        # Ray's workers have another working directory.
+        self._files = [file._replace(path=_to_absolute(file.path)) for file in files]
+        name = f"{Path(manifest.corpus).name} {Path(tokenizer).stem}"
+        self._label = re.sub(r"\W+", "-", name).strip("-")[-64:]
+        root = options.cache or os.environ.get("JAXLAB_CACHE") or "~/.cache/jaxlab"
         self._root = storage.as_path(root)
         if by_name:
-            self._split_by = "line" if split_by_line else "record"
-            meta = _read_meta(self._locate(key))
-            key |= make_split_key(meta, self._files, encoding, split_by_line)
+            self._split_by = "line" if options.split_by_line else "record"
+            key |= split_key(read_meta(self._locate(key)), files, self._split_by)
         else:
             self._split_by = key["split_by"] = "content"
-        self.folder = self._locate(key)
+        self._key = key
 
-    def fill(self, workers: Workers, keep_outdated: bool = False) -> storage.AnyPath:
+    def _make_key(
+        self, manifest: Manifest, validation: Manifest | None, splits: list[str | None]
+    ) -> dict[str, Any]:
+        """Returns all that the tokens depend on, apart from the rule of the split."""
+        options = self._options
+        tokenizer = self.tokenizer
+        key = {
+            "format": _KEY_FORMAT,
+            "corpus": corpora.absolute_name(manifest.corpus),
+            "version": corpora.compute_version(manifest),
+            "tokenizer": getattr(tokenizer, "fingerprint", tokenizer),
+            "eval_fraction": options.eval_fraction,
+            "text_field": options.text_field,
+        }
+        key |= reading_key(manifest, validation, splits, options.columns)
+        if not isinstance(tokenizer, int) and (start := bos_ids(tokenizer)):
+            key["start"] = start
+        if template := get_chat_template(tokenizer):
+            if corpora.has_records(manifest):  # which may be conversations
+                key["template"] = hash_json(template)
+        if options.encoding is not None:
+            key["encoding"] = options.encoding
+        if validation is not None:
+            key["validation"] = [validation.corpus, corpora.compute_version(validation)]
+        return key
+
+    def fill(self) -> storage.AnyPath:
         """Returns the folder of token files, after writing it if necessary.
 
         The cached folder may come from an earlier release that read the same records
@@ -195,27 +198,27 @@ class CacheEntry:
         with it needs the same tokens.
         """
         key = self._key
-        folder = self.folder
+        options = self._options
+        folder = self._locate(key)
         if is_complete(folder):
-            meta = _read_meta(folder)
-            is_kept = keep_outdated and "report" not in meta
-            if is_kept or not earlier_readers.is_outdated(meta):
+            meta = read_meta(folder)
+            is_kept = options.keep_outdated and "report" not in meta
+            if is_kept or not is_outdated(meta):
                 return folder
             key = key | {"renewed": corpora.READER_VERSION}
             folder = self._locate(key)
         try:
             if not is_complete(folder):
-                reading = self._columns, self._split_by
                 write_folder(
-                    folder, key, self._files, self.tokenizer, *reading, workers
+                    folder,
+                    key,
+                    self._files,
+                    self.tokenizer,
+                    options.columns,
+                    self._split_by,
+                    options.workers,
                 )
         except OSError as error:
-            if folder != self.folder:
-                logger.warning(
-                    f"using {self.folder}, whose conversations may be misread:"
-                    f" cannot tokenize them again ({error.strerror or error})"
-                )
-                return self.folder
             raise UserError(
                 f"cannot write token files into {folder.parent}:"
                 f" {error.strerror or error}; choose another folder with --cache or"
@@ -258,7 +261,7 @@ def _to_absolute(path: storage.AnyPath) -> storage.AnyPath:
     return path
 
 
-def _read_meta(folder: storage.AnyPath) -> dict[str, Any]:
+def read_meta(folder: storage.AnyPath) -> dict[str, Any]:
     """Returns meta.json; empty if it is unreadable, which `open_tokens` reports."""
     try:
         return dict(json.loads((folder / "meta.json").read_bytes()))

@@ -11,11 +11,9 @@ from typing import Any
 
 from jaxlab.data import corpora
 from jaxlab.data.chat.layouts import parse_columns
-from jaxlab.data.documents import Document as Document
-from jaxlab.data.documents import ReadOptions as ReadOptions
-from jaxlab.data.documents import read_file as read_file
+from jaxlab.data.documents import CorpusFile
 from jaxlab.data.manifest import Manifest
-from jaxlab.data.readers import format_suffix
+from jaxlab.data.readers import JSON_SUFFIXES, format_suffix
 from jaxlab.data.splits import V2_KEYWORDS, split_from_name
 
 
@@ -37,6 +35,21 @@ def reading_key(
     if columns:
         key["columns"] = [f"{k}={v}" for k, v in sorted(parse_columns(columns).items())]
     return key
+
+
+def split_key(
+    meta: Mapping[str, Any], files: Sequence[CorpusFile], split_by: str
+) -> dict[str, str]:
+    """Returns an entry for the cache key, if the usual folder may have another split.
+
+    Up to jaxlab 0.7, JSON was split by "line", and then by "record". `meta` is the
+    meta.json of the usual folder, or empty if there is none yet.
+    """
+    usual = "line" if meta and "split_by" not in meta else "record"
+    suffixes = {format_suffix(file.path) for file in files if file.split is None}
+    if split_by == usual or suffixes.isdisjoint(JSON_SUFFIXES):
+        return {}
+    return {"split_by": split_by}
 
 
 def is_outdated(meta: Mapping[str, Any]) -> bool:

@@ -193,8 +193,5 @@ def _open_split(
 
 
 def _hash(path: storage.AnyPath) -> str:
-    digest = hashlib.sha256()
     with path.open("rb") as file:
-        while block := file.read(2**20):
-            digest.update(block)
-    return digest.hexdigest()
+        return hashlib.file_digest(file, "sha256").hexdigest()

@@ -17,17 +17,26 @@ import json
 import os
 import shutil
 import tempfile
+from array import array
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, TextIO
 
+import numpy as np
+
 from jaxlab import storage
 from jaxlab.data import corpora, encode, splits
-from jaxlab.data.chat import Conversation, get_chat_template, make_renderer
-from jaxlab.data.corpora import CorpusFile, Document
-from jaxlab.data.documents import has_loss_mask, hash_content
+from jaxlab.data.chat import Conversation, Renderer, get_chat_template
+from jaxlab.data.documents import (
+    CorpusFile,
+    Document,
+    ReadOptions,
+    has_loss_mask,
+    hash_content,
+    read_file,
+)
 from jaxlab.data.id_columns import TokenIds
 from jaxlab.data.readers import RECORD_SUFFIXES, format_suffix
 from jaxlab.data.report import Report
@@ -40,7 +49,8 @@ from jaxlab.errors import UserError
 from jaxlab.system.files import absolute_path
 
 _PART_BYTES = 2**25  # of source files; it determines the content hash, not the tokens
-_WORK_FORMAT = 3  # of the intermediate results
+_WORK_FORMAT = 4  # of the intermediate results
+_TRAINED_SPLITS = (None, "train")
 _UNUSED_SPLITS = ("test", "reserved")
 _LARGE_TEXT_CHARACTERS = 2**21  # BPE takes a second, and likely fills its vocabulary
 
@@ -90,6 +100,14 @@ class _Job(NamedTuple):
         reader = f"{corpora.READER_VERSION}.{self.split_by}"
         name = f".{self.folder.name}.{reader}.{_WORK_FORMAT}.work"
         return self.folder.with_name(name)
+
+    def has_files(self, *names: str | None) -> bool:
+        """Returns whether any file is in one of these splits."""
+        return any(file.split in names for part in self.parts for file in part)
+
+    def locate(self, number: int, name: str) -> storage.AnyPath:
+        """Returns the path of one of a part's intermediate results."""
+        return self.work / layout.format_part_name(number, name)
 
 
 def is_complete(folder: storage.AnyPath) -> bool:
@@ -172,18 +190,14 @@ def _run_passes(
         totals.update(scan["counts"])
 
     corpus = job.key["corpus"]
-    file_splits = {file.split or "train" for file in itertools.chain(*job.parts)}
     # A corpus without training files serves only for evaluation.
-    needed_split = "train" if "train" in file_splits else "eval"
-    if not totals[needed_split]:
+    if not totals["train" if job.has_files(*_TRAINED_SPLITS) else "eval"]:
         raise corpora.empty_error(corpus, report)
 
-    if "eval" in file_splits:
-        rule = _choose_rule(scans, None)
+    rule = _choose_rule(job, scans)
+    split_method = "position" if rule.cutoff is None else "document"
+    if job.has_files("eval"):
         split_method = "files"
-    else:
-        rule = _choose_rule(scans, job.key["eval_fraction"])
-        split_method = "position" if rule.cutoff is None else "document"
     job = job._replace(
         rule=rule,
         with_flags=totals["conversations"] > 0,
@@ -252,7 +266,7 @@ def _run_once(
     job: _Job, kind: str, compute: Callable[[_Job, int], Any], number: int
 ) -> Any:
     """Returns a task's stored result, after computing and storing it if necessary."""
-    path = job.work / layout.format_part_name(number, f"{kind}.json")
+    path = job.locate(number, f"{kind}.json")
     with contextlib.suppress(FileNotFoundError):
         return json.loads(path.read_bytes())
     if is_complete(job.folder):
@@ -267,18 +281,14 @@ def _run_once(
     return result
 
 
-def _make_read_options(job: _Job) -> corpora.ReadOptions:
+def _make_read_options(job: _Job) -> ReadOptions:
     render = None
     if job.tokenizer is not None and get_chat_template(job.tokenizer.value):
-        render = make_renderer(job.tokenizer.value)
+        render = Renderer(job.tokenizer.value)
     field = job.key["text_field"]
     encoding = job.key.get("encoding")
     by_line = job.split_by == "line"
-    return corpora.ReadOptions(field, encoding, render, job.columns, by_line)
-
-
-def _locate_spool(job: _Job, number: int) -> storage.AnyPath:
-    return job.work / layout.format_part_name(number, "spool.jsonl")
+    return ReadOptions(field, encoding, render, job.columns, by_line)
 
 
 def _hash_document(job: _Job, document: Document) -> RowHash:
@@ -293,15 +303,15 @@ def _scan_part(job: _Job, number: int) -> dict[str, Any]:
     options = _make_read_options(job)
     report = Report()
     counts = Counter()
-    hashes: dict[str, set[RowHash]] = {"usual": set(), "other": set(), "eval": set()}
-    by_content = job.split_by == "content"
-    has_training = any(x.split in (None, "train") for x in itertools.chain(*job.parts))
+    samples: dict[str, set[RowHash]] = {"sample": set(), "fallback": set()}
+    validation = array("Q")  # a set would take over ten times the memory
+    reserves_rows = job.split_by == "content" and job.has_files(*_TRAINED_SPLITS)
     spooled: list[int] = []
 
-    def read_file(index: int, file: CorpusFile, output: TextIO) -> Iterator[Document]:
+    def open_file(index: int, file: CorpusFile, output: TextIO) -> Iterator[Document]:
         if file.split in _UNUSED_SPLITS:
-            return corpora.read_file(file, options)
-        documents = corpora.read_file(file, options, report)
+            return read_file(file, options)
+        documents = read_file(file, options, report)
         first = list(itertools.islice(documents, 1))
         documents = itertools.chain(first, documents)
         has_conversations = any(isinstance(x.text, Conversation) for x in first)
@@ -310,53 +320,59 @@ def _scan_part(job: _Job, number: int) -> dict[str, Any]:
         spooled.append(index)
         return spool.write_through(output, documents)
 
-    def record_hash(document: Document, kind: str) -> None:
-        hashes[kind].add(_hash_document(job, document))
-        if kind != "eval" and len(hashes[kind]) > 8 * splits.SAMPLE_ROWS:
-            hashes[kind] = splits.sample_rows(hashes[kind])
-
     def read(output: TextIO) -> Iterator[Document]:
         for index, file in enumerate(fetch.fetch_ahead(job.parts[number])):
             is_used = file.split not in _UNUSED_SPLITS
-            is_validation = file.split in ("eval", "reserved")
-            is_usual = by_content or splits.split_from_name(file.name) in (
-                None,
-                "train",
-            )
-            for document in read_file(index, file, output):
+            sample = samples[_choose_sample(job, file)]
+            for document in open_file(index, file, output):
                 counts[file.split or "train"] += 1
                 counts["characters"] += len(document.text)
                 counts["conversations"] += is_used and has_loss_mask(document.text)
                 counts["tokenized"] += is_used and isinstance(document.text, TokenIds)
-                if file.split in (None, "train"):
-                    record_hash(document, "usual" if is_usual else "other")
-                elif is_validation and by_content and has_training:
-                    record_hash(document, "eval")
+                if file.split in _TRAINED_SPLITS:
+                    sample.add(_hash_document(job, document))
+                elif reserves_rows and file.split != "test":
+                    validation.extend(hash_content(document.text))
+                if len(sample) > 8 * splits.SAMPLE_ROWS:
+                    sample &= splits.sample_rows(sample)
                 yield document
 
-    with spool.create(_locate_spool(job, number)) as output:
+    with spool.create(job.locate(number, "spool.jsonl")) as output:
         for _ in encode.show_progress(read(output), "reading"):
             pass
+    if validation:
+        storage.write_bytes(job.locate(number, "validation"), memoryview(validation))
     return {
         "counts": counts,
-        "usual": sorted(splits.sample_rows(hashes["usual"])),
-        "other": sorted(splits.sample_rows(hashes["other"])),
-        "eval": sorted(hashes["eval"]),
+        **{name: sorted(splits.sample_rows(rows)) for name, rows in samples.items()},
+        "has_validation": bool(validation),
         "report": report.to_json(),
         "spooled": spooled,
     }
 
 
-def _choose_rule(scans: Sequence[dict[str, Any]], fraction: float | None) -> SplitRule:
-    """Returns `splits.choose_rule` for the hashes that the first pass has collected.
+def _choose_sample(job: _Job, file: CorpusFile) -> str:
+    """Returns "fallback" for a file whose hashes count only if there are no others.
 
-    In a split by name, files that are named as another split count only if alone.
+    In the split by name, that is a training file with a name such as `test.jsonl`.
     """
-    usual, other, validation = (
-        {RowHash(*hashes) for scan in scans for hashes in scan[kind]}
-        for kind in ("usual", "other", "eval")
+    is_misnamed = splits.split_from_name(file.name) in ("eval", "test")
+    return "fallback" if is_misnamed and job.split_by != "content" else "sample"
+
+
+def _choose_rule(job: _Job, scans: Sequence[dict[str, Any]]) -> SplitRule:
+    """Returns `splits.choose_rule` for the hashes that the first pass has collected."""
+    rows = {RowHash(*hashes) for scan in scans for hashes in scan["sample"]}
+    if not rows:
+        rows = {RowHash(*hashes) for scan in scans for hashes in scan["fallback"]}
+    packed = b"".join(
+        job.locate(number, "validation").read_bytes()
+        for number, scan in enumerate(scans)
+        if scan["has_validation"]
     )
-    return splits.choose_rule(splits.sample_rows(usual or other), validation, fraction)
+    validation = np.frombuffer(packed, np.uint64).reshape(-1, 2)
+    fraction = None if job.has_files("eval") else job.key["eval_fraction"]
+    return splits.choose_rule(splits.sample_rows(rows), validation, fraction)
 
 
 def _identify_rule(job: _Job) -> str | None:
@@ -378,12 +394,12 @@ def _read_part(
     with contextlib.ExitStack() as stack:
         lines = iter(())
         if spooled:
-            lines = stack.enter_context(_locate_spool(job, number).open("rb"))
+            lines = stack.enter_context(job.locate(number, "spool.jsonl").open("rb"))
         for index, file in enumerate(job.parts[number]):
             if index in spooled:
                 yield file, spool.read_next_file(lines)
             elif file.split not in _UNUSED_SPLITS:
-                yield file, corpora.read_file(file, options)
+                yield file, read_file(file, options)
 
 
 def _read_labeled(
@@ -403,11 +419,12 @@ def _read_labeled(
                 yield from documents
 
     for document in encode.show_progress(read(), label):
-        key = job.rule.get_key(_hash_document(job, document))
-        if split != "eval" and key in job.rule.reserved:
+        hashes = _hash_document(job, document)
+        if split != "eval" and job.rule.is_reserved(hashes):
             counts["copies"] += 1
         elif split is None and job.rule.cutoff is not None:
-            yield "eval" if key < job.rule.cutoff else "train", document
+            is_held_out = job.rule.get_key(hashes) < job.rule.cutoff
+            yield "eval" if is_held_out else "train", document
         else:
             yield split, document
 

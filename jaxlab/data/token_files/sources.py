@@ -24,7 +24,9 @@ from jaxlab.data.readers import wrap_read_errors
 from jaxlab.data.token_files import bin_files
 from jaxlab.data.token_files.cache import (
     CacheEntry,
+    Options,
     check_eval_fraction,
+    read_meta,
     resolve_tokenizer,
 )
 from jaxlab.data.token_files.folder import MixedCorpus, Tokens, hash_json, open_tokens
@@ -33,22 +35,6 @@ from jaxlab.data.tokenizer import Tokenizer, bos_ids
 from jaxlab.data.walk import describe_file
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.system import releases
-
-
-class _Options(NamedTuple):
-    """The arguments of `load` that apply to every corpus."""
-
-    eval_fraction: float = 0.01
-    text_field: str = "text"
-    encoding: str | None = None
-    columns: tuple[str, ...] = ()
-    cache: str | storage.AnyPath | None = None
-    workers: Workers = Workers()
-    verify: bool = False
-    keep_outdated: bool = False
-    split_by_line: bool = False
-    release: str = releases.CURRENT
-    main: Manifest | None = None  # see `CacheEntry`
 
 
 class _Source(NamedTuple):
@@ -119,7 +105,7 @@ def load(
     """
     check_eval_fraction(eval_fraction)
     fractions = _parse_mix(mix)
-    options = _Options(
+    options = Options(
         eval_fraction=eval_fraction,
         text_field=text_field,
         encoding=encoding,
@@ -196,7 +182,7 @@ def _mark_mixed_in(source: _Source, others: Sequence[_Source]) -> _Source:
 
 
 def _load_corpus(
-    source: _Source, tokenizer: str, validation: _Source | None, options: _Options
+    source: _Source, tokenizer: str, validation: _Source | None, options: Options
 ) -> Tokens:
     if source.shards is not None:
         tokens = _open_shards(source.shards, validation, tokenizer, options)
@@ -212,7 +198,7 @@ def _load_corpus(
 
 
 def _load_alike(
-    source: _Source, main: Tokens, options: _Options, validation: _Source | None = None
+    source: _Source, main: Tokens, options: Options, validation: _Source | None = None
 ) -> Tokens:
     """Loads a further corpus with the tokenizer of `main`."""
     tokenizer = main.meta.get("tokenizer_source", main.meta["location"])
@@ -226,23 +212,10 @@ def _load_alike(
 
 
 def _tokenize(
-    manifest: Manifest, tokenizer: str, validation: Manifest | None, options: _Options
+    manifest: Manifest, tokenizer: str, validation: Manifest | None, options: Options
 ) -> Tokens:
-    entry = CacheEntry(
-        manifest,
-        tokenizer,
-        eval_fraction=options.eval_fraction,
-        text_field=options.text_field,
-        cache=options.cache,
-        encoding=options.encoding,
-        validation=validation,
-        columns=options.columns,
-        split_by_line=options.split_by_line,
-        release=options.release,
-        main=options.main,
-    )
-    folder = entry.fill(options.workers, options.keep_outdated)
-    tokens = open_tokens(folder, verify=options.verify)
+    entry = CacheEntry(manifest, tokenizer, validation, options)
+    tokens = open_tokens(entry.fill(), verify=options.verify)
     tokens.meta["manifest"] = entry.account_for_files(tokens.meta)
     if isinstance(entry.tokenizer, int):  # BPE that was trained on this corpus
         return tokens
@@ -255,14 +228,11 @@ def _tokenize(
 def _is_token_folder(corpus: str) -> bool:
     if corpus in corpora.BUILTIN_CORPORA:
         return False
-    try:
-        meta = json.loads((storage.as_path(corpus) / "meta.json").read_bytes())
-    except (OSError, ValueError):
-        return False
-    return isinstance(meta, dict) and {"format", "tokenizer", "tokens"} <= meta.keys()
+    meta = read_meta(storage.as_path(corpus))
+    return {"format", "tokenizer", "tokens"} <= meta.keys()
 
 
-def _open_folder(corpus: str, tokenizer: str, options: _Options) -> Tokens:
+def _open_folder(corpus: str, tokenizer: str, options: Options) -> Tokens:
     """Opens the result of `prepare`, and checks that the options agree with it."""
     tokens = open_tokens(storage.as_path(corpus), verify=options.verify)
     stored = tokens.tokenizer
@@ -301,7 +271,7 @@ def _find_conflict(tokens: Tokens, tokenizer: Tokenizer) -> str | None:
 
 
 def _list_unused(
-    options: _Options, names: Sequence[str], applied: dict[str, Any]
+    options: Options, names: Sequence[str], applied: dict[str, Any]
 ) -> list[str]:
     """Returns a note for each option that has no effect on an already tokenized corpus.
 
@@ -313,7 +283,7 @@ def _list_unused(
     return [
         f"--data.{name.replace('_', '-')} has no effect on a tokenized corpus"
         for name, value in values.items()
-        if value != _Options._field_defaults[name]
+        if value != Options._field_defaults[name]
         and json.dumps(value) != json.dumps(applied.get(name))
     ]
 
@@ -342,7 +312,7 @@ def _select_shards(manifest: Manifest) -> Manifest | None:
 
 
 def _open_shards(
-    manifest: Manifest, validation: _Source | None, tokenizer: str, options: _Options
+    manifest: Manifest, validation: _Source | None, tokenizer: str, options: Options
 ) -> Tokens:
     """Opens `.bin` shards, which are split by their names or else by position."""
     corpus = manifest.corpus
@@ -407,7 +377,7 @@ def _split_shards(
     return train, held_out
 
 
-def _replace_eval(tokens: Tokens, validation: _Source, options: _Options) -> Tokens:
+def _replace_eval(tokens: Tokens, validation: _Source, options: Options) -> Tokens:
     """Evaluates on all of another corpus, which is read into memory."""
     other = _load_alike(validation, tokens, options)
     if other.meta["content"]["train"] == tokens.meta["content"]["train"]:
