@@ -37,6 +37,10 @@ MAX_EXPANSION = 50
 real text reaches about 10."""
 _CHUNK = 2**20
 _TOO_LARGE = "the record exceeds the limit of {:,} characters; split it into several"
+_SET_ENCODING = (
+    "convert it, or set its encoding with --data.encoding (`jaxlab data`: --encoding),"
+    " such as"
+)
 TOO_DEEP = f"the record is nested deeper than the limit of {MAX_DEPTH} levels"
 
 
@@ -143,14 +147,14 @@ def stream_text(
         try:
             yield from iter(read, "")
         except UnicodeDecodeError as error:
+            name = (encoding or error.encoding).upper()
             where = ""
             if text.seekable():  # the bytes in `error` end where the reading stopped
                 offset = text.buffer.tell() - len(error.object) + error.start
                 where = f" at byte {offset}"
             raise DecodingError(
-                f"{file} is not {error.encoding.upper()}{where}: convert it, or set its"
-                " encoding with --data.encoding (`jaxlab data`: --encoding), such as"
-                " cp1252 for Western European Windows"
+                f"{file} is not {name}{where}: {_SET_ENCODING} cp1252 for Western"
+                " European Windows"
             ) from None
 
 
@@ -167,7 +171,11 @@ def read_text(file: AnyPath, encoding: str | None = None) -> str:
                 f"{file} expands to over {MAX_RECORD_CHARACTERS:,} characters and over"
                 f" {MAX_EXPANSION} times its size; if that is intended, decompress it"
             )
-    return "".join(chunks)
+    text = "".join(chunks)
+    # UTF-16 without a byte order mark may pass as UTF-8 in which half are zeros.
+    if encoding is None and 3 * text.count("\0") > len(text):
+        raise DecodingError(f"{file} is full of zeros: {_SET_ENCODING} utf-16-le")
+    return text
 
 
 def open_records(

@@ -96,6 +96,13 @@ def test_a_named_encoding_drops_its_byte_order_mark(encoding, tmp_path):
     assert texts(tmp_path / "a.txt", encoding=encoding) == ["東京"]
 
 
+def test_utf_16_that_is_not_detected_is_not_misread(tmp_path):
+    (tmp_path / "a.txt").write_bytes("“Go”, he said.".encode("utf-16-le"))
+    with pytest.raises(UserError, match="full of zeros: .* such as utf-16-le"):
+        texts(tmp_path / "a.txt")
+    assert texts(tmp_path / "a.txt", encoding="utf-16-le") == ["“Go”, he said."]
+
+
 def test_the_content_decides_the_compression(tmp_path):
     pyarrow.parquet.write_table(
         pyarrow.Table.from_pylist(ROWS), tmp_path / "a.parquet.gz", compression="gzip"
