@@ -51,7 +51,7 @@ def config() -> Run:
         model=GPT(dtype=auto("bfloat16"), remat=auto("dots")),
         data=Data(corpus="stdlib", tokenizer="init", isolate_documents=True),
         optimizer=AdamW(lr=2e-5, b2=0.99, weight_decay=0.0, warmup=20, end_factor=0.0),
-        evaluate=Evaluate(every=100, batches=16),
+        evaluate=Evaluate(batches=64),
         checkpoint=Checkpoint(every=100),
         sample=Sample(prompt="def ", tokens=100),
     )

@@ -32,6 +32,6 @@ def config() -> Run:
         ),
         data=Data(corpus="pydocs", tokenizer="bpe:32768"),
         optimizer=AdamW(lr=1e-3, warmup=1000, schedule="wsd", end_factor=0.0),
-        evaluate=Evaluate(every=500, batches=32),
+        evaluate=Evaluate(batches=512),
         checkpoint=Checkpoint(every=500),
     )

@@ -35,6 +35,6 @@ def config() -> Run:
         data=Data(corpus="linuxdocs", tokenizer="bpe:32768"),
         optimizer=AdamW(lr=4e-4, warmup=2000, schedule="wsd", end_factor=0.0),
         mesh=MeshShape(fsdp=-1, data=1),
-        evaluate=Evaluate(every=1000, batches=32),
+        evaluate=Evaluate(batches=1024),
         checkpoint=Checkpoint(every=1000),
     )

@@ -18,6 +18,6 @@ def config() -> Run:
         model=GPT(layers=4, width=192, heads=6, kv_heads=2),
         data=Data(corpus="stdlib", tokenizer="bytes"),
         optimizer=AdamW(lr=3e-3, warmup=50),
-        evaluate=Evaluate(every=100, batches=16),
+        evaluate=Evaluate(batches=16),
         checkpoint=Checkpoint(every=100),
     )

@@ -38,6 +38,6 @@ def config() -> Run:
         mesh=MeshShape(replica=4, data=1, tensor=2),
         parallel=Parallel(overlap="ring"),
         health=Health(monitor=True),
-        evaluate=Evaluate(every=100, batches=4),
+        evaluate=Evaluate(batches=4),
         checkpoint=Checkpoint(every=25),
     )

@@ -26,6 +26,6 @@ def config() -> Run:
             gamma=0.0,
         ),
         mesh=MeshShape(replica=8, data=1),
-        evaluate=Evaluate(every=100, batches=8),
+        evaluate=Evaluate(batches=16),
         checkpoint=Checkpoint(every=100),
     )

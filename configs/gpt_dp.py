@@ -16,6 +16,6 @@ def config() -> Run:
         model=GPT(layers=4, width=128, heads=4, kv_heads=2),
         optimizer=AdamW(lr=3e-3, warmup=50),
         mesh=MeshShape(data=8),
-        evaluate=Evaluate(every=100, batches=8),
+        evaluate=Evaluate(batches=16),
         checkpoint=Checkpoint(every=100),
     )

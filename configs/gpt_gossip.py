@@ -20,6 +20,6 @@ def config() -> Run:
         model=GPT(layers=4, width=128, heads=4, kv_heads=2),
         optimizer=Gossip(inner=AdamW(lr=3e-3, b1=0.0, warmup=50)),
         mesh=MeshShape(replica=8, data=1),
-        evaluate=Evaluate(every=100, batches=8),
+        evaluate=Evaluate(batches=16),
         checkpoint=Checkpoint(every=100),
     )

@@ -22,6 +22,6 @@ def config() -> Run:
         model=GPT(layers=4, width=128, heads=4, kv_heads=2),
         optimizer=AdamW(lr=2e-3, b1=0.3, warmup=50),
         island=Island(),
-        evaluate=Evaluate(every=100, batches=8),
+        evaluate=Evaluate(batches=4),
         checkpoint=Checkpoint(every=50),
     )

@@ -27,6 +27,6 @@ def config() -> Run:
             error_feedback=True,
         ),
         mesh=MeshShape(replica=8, data=1),
-        evaluate=Evaluate(every=100, batches=8),
+        evaluate=Evaluate(batches=16),
         checkpoint=Checkpoint(every=100),
     )

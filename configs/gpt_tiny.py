@@ -32,7 +32,7 @@ def config() -> Run:
             decay_fraction=0.6,
             end_factor=0.0,
         ),
-        evaluate=Evaluate(every=400, batches=8),
+        evaluate=Evaluate(batches=4),
         checkpoint=Checkpoint(every=200),
         sample=Sample(
             prompt="class Reader:\n    def __init__(self", temperature=0.6, top_p=0.9

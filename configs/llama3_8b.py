@@ -36,6 +36,6 @@ def config() -> Run:
         data=Data(corpus="linuxdocs", tokenizer="bpe:32768"),
         optimizer=AdamW(lr=3e-4, warmup=2000),
         mesh=MeshShape(data=-1, fsdp=8),
-        evaluate=Evaluate(every=1000, batches=8),
+        evaluate=Evaluate(every=1000, batches=64),
         checkpoint=Checkpoint(every=500),
     )

@@ -31,6 +31,6 @@ def config() -> Run:
         data=Data(corpus="linuxdocs", tokenizer="bpe:32768"),
         optimizer=NoLoCo(AdamW(lr=1.2e-4, b2=0.999, weight_decay=0.0, warmup=1000)),
         mesh=MeshShape(replica=-1, data=1, fsdp=8),
-        evaluate=Evaluate(every=1000, batches=1),
+        evaluate=Evaluate(every=1000, batches=128),
         checkpoint=Checkpoint(every=500),
     )

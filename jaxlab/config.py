@@ -229,11 +229,12 @@ class Health:
 class Evaluate:
     """Evaluation of the held-out loss."""
 
-    every: int = 100
-    """steps between evaluations; 0: only at the end"""
+    every: int | None = None
+    """steps between evaluations; 0: only at the end; None: as many as give a curve of
+    ten points or more, in under a tenth of the training time"""
     batches: int = 16
-    """maximum number of batches of batch_size sequences, as a fixed sample of the
-    held-out data; 0: all"""
+    """maximum size of the fixed sample of the held-out data, in batches of 16 sequences
+    whatever batch_size is; 0: all"""
     holdout_fraction: float = 0.0
     """fraction of the held-out data that training does not evaluate on, and which
     `jaxlab research confirm` uses"""

@@ -8,7 +8,8 @@ rules:
 2. They are flushed before each evaluation and save, so a non-finite step is not saved.
 3. All processes stop after the same step.
 4. A step is on disk before it is evaluated, so no evaluation can cost any work. If one
-   fails, training continues; if it kills the process, the resumed run repeats it.
+   fails, training continues; if it kills the process, the resumed run repeats it. A
+   point of the held-out curve needs this only until one evaluation has passed.
 """
 
 import logging
@@ -125,7 +126,11 @@ def _run_steps(
             callback(step, state, metrics)
 
         saves = final or _is_due(previous, step, run.checkpoint.every)
-        if done or _is_due(previous, step, run.evaluate.every):
+        evaluates = done or _is_due(previous, step, loop.schedule.every)
+        is_covered = evaluates and not loop.schedule.curve_batches
+        if _is_due(previous, step, loop.schedule.curve_every) and not is_covered:
+            loop.extend_curve(step, state)
+        if evaluates:
             loop.metrics.flush(state)
             with record_pending(run.out, step):
                 if final:
@@ -168,20 +173,22 @@ def _lacks_checkpoint(loop: Loop, run: config.Run, start: int) -> bool:
     snapshot, evaluates, and only then starts the checkpoint. A run that died in between
     resumes from the snapshot, and still has to write the checkpoint.
     """
-    intervals = run.evaluate.every, run.checkpoint.every
+    intervals = loop.schedule.every, run.checkpoint.every
     are_both_due = start > 0 and all(_is_due(start - 1, start, x) for x in intervals)
     return are_both_due and not loop.checkpointer.has_checkpoint(start)
 
 
 def _evaluates_base(run: config.Run) -> bool:
     """Returns whether the run is a fine-tune whose curve begins at step 0."""
-    is_wanted = run.evaluate.every > 0 and run.evaluate.version > 1
+    is_wanted = run.evaluate.every != 0 and run.evaluate.version > 1
     return is_wanted and run.init.path is not None
 
 
 def _evaluate_base(loop: Loop, run: config.Run, state: State) -> None:
     with record_pending(run.out, 0):
         result = loop.evaluate_base(state)
+        if loop.schedule.curve_batches:
+            loop.extend_curve(0, state)
     if result.scores:
         loop.metrics.write_eval(0, result)
     if result.failure:

@@ -81,7 +81,7 @@ def config() -> Run:
         model=GPT(layers=2, width=64, heads=4),
         optimizer=AdamW(lr=3e-3, b1=0.3, warmup=50),
         island=Island(),
-        evaluate=Evaluate(every=0, batches=256),
+        evaluate=Evaluate(every=0, batches=64),
         checkpoint=Checkpoint(every=100),
         sample=Sample(tokens=0),
         loggers=("jsonl", slow_down),

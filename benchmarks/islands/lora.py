@@ -32,7 +32,7 @@ GAIN = 1.9
 FLAGS = (
     "--init.path HuggingFaceTB/SmolLM2-135M-Instruct --data.corpus pydocs "
     "--lora.rank 16 --batch-size 1 --seq-len 128 --evaluate.every 0 "
-    "--evaluate.batches 32 --checkpoint.every 0 --sample.tokens 0 --loggers jsonl"
+    "--evaluate.batches 2 --checkpoint.every 0 --sample.tokens 0 --loggers jsonl"
 )
 
 

@@ -70,7 +70,7 @@ def build_run(method: str, options: Options) -> config.Run:
         "optimizer.lr": 1e-12 if method == "base" else options.lr,
         "model.remat": "none",
         "evaluate.every": 0,
-        "evaluate.batches": 8,
+        "evaluate.batches": 2,
         "checkpoint.every": 24,
         "sample.tokens": 0,
     }

@@ -25,8 +25,8 @@ from tests.health.support.tensorboard_page import (
 
 FIGURES = Path(__file__).resolve().parent
 WINDOW = {"width": 1500, "height": 950}
-COMMON = """gpt_tiny --steps 200 --model.layers 1 --model.width 48 --seq-len 64
---batch-size 8 --data.tokenizer bytes --evaluate.every 20 --sample.tokens 0"""
+COMMON = """gpt_tiny --steps 400 --model.layers 1 --model.width 48 --seq-len 64
+--batch-size 8 --data.tokenizer bytes --sample.tokens 0"""
 RUNS = {
     "lr_1e-3": "--optimizer.lr 1e-3",
     "lr_1e-2": "--optimizer.lr 1e-2",
@@ -57,7 +57,7 @@ def main() -> None:
     for name, flags in RUNS.items():
         if not Path("runs", name).exists():
             train(config.parse(f"{COMMON} {flags} --out runs/{name}".split()))
-    tags = OVERVIEW_TAGS.values()
+    tags = [OVERVIEW_TAGS[tag] for tag in ("eval/loss", "train/loss", "time/step")]
     with (
         serve_tensorboard("runs") as url,
         tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as profile,

@@ -768,7 +768,7 @@ def _held_out_data(config: Mapping[str, Any]) -> Json:
     data = config["data"]
     names = "corpus", "tokenizer", "text_field", "eval_fraction", "validation"
     sequences = count_eval_sequences(config)
-    sizes = {"length": config["length"], "evaluate.batches * batch": sequences}
+    sizes = {"length": config["length"], "evaluate.batches": sequences}
     sizes[arms.HOLDOUT_FRACTION] = config["evaluate"].get("holdout_fraction", 0.0)
     return sizes | {f"data.{name}": data.get(name) for name in (*names, "columns")}
 

@@ -19,6 +19,7 @@ from jaxlab.config_json import infer_release
 from jaxlab.core.model import implements
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.optimizers import SupportsSchedule, get_inner, is_muon, replace_inner
+from jaxlab.system import releases
 from jaxlab.training.saved_run import stored_description
 
 BATCHES_FILE = "batches.json"
@@ -119,12 +120,15 @@ def pin_release(run: config.Run) -> config.Run:
     release = infer_release(stored)
     order_version = min(run.data.order_version, stored["data"].get("order_version", 1))
     version = min(run.evaluate.version, stored["evaluate"].get("version", 1))
+    every = run.evaluate.every
+    if every is None and releases.is_before(release, "0.10"):
+        every = stored["evaluate"]["every"]
     run = dataclasses.replace(
         run,
         data=dataclasses.replace(
             run.data, release=release, order_version=order_version
         ),
-        evaluate=dataclasses.replace(run.evaluate, version=version),
+        evaluate=dataclasses.replace(run.evaluate, version=version, every=every),
     )
     return pin_recipe(run)
 
@@ -134,7 +138,8 @@ def pin_recipe(run: config.Run) -> config.Run:
 
     If today's recipe would train the run differently, the run gets `recipe` 1, and
     loses the model overrides that its release ignored. A model also keeps its stored
-    `unweighted_top1`. A new run is returned unchanged.
+    `unweighted_top1`, and gossip of 0.7 its `momentum` and `direct`, unless the config
+    sets them. A new run is returned unchanged.
     """
     previous = load_resumed_config(run)
     if previous is None:
@@ -143,7 +148,14 @@ def pin_recipe(run: config.Run) -> config.Run:
     if isinstance(model, config.GPT) and isinstance(previous.model, config.GPT):
         if previous.model.unweighted_top1:
             model = dataclasses.replace(model, unweighted_top1=True)
-    run = dataclasses.replace(run, model=model)
+    gossip, before = run.optimizer, previous.optimizer
+    if isinstance(gossip, config.Gossip) and isinstance(before, config.Gossip):
+        is_unset = gossip.momentum is None and gossip.direct is None
+        if is_unset and releases.is_before(run.data.release, "0.8"):
+            gossip = dataclasses.replace(
+                gossip, momentum=before.momentum, direct=before.direct
+            )
+    run = dataclasses.replace(run, model=model, optimizer=gossip)
     stored = config.read_json(storage.as_path(run.out) / "config.json")
     if stored.get("recipe", 1) != 1:
         return run

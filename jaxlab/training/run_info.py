@@ -33,6 +33,7 @@ OVERLAP_FILE = "overlap.txt"
 """In the run folder: each collective of the forward pass, and how it is overlapped."""
 OVERVIEW_TAGS = {
     "eval/loss": "0_overview/0_eval_loss",
+    "eval/quick_loss": "0_overview/0_eval_quick_loss",
     "train/loss": "0_overview/0_train_loss",
     "time/step": "0_overview/1_seconds_per_step",
 }
@@ -40,6 +41,12 @@ OVERVIEW_TAGS = {
 
 It sorts its cards and the metrics of HParams by tag, and these precede the monitor's.
 """
+FIRST_HPARAMS = {
+    "batch": "0_batch_size",
+    "optimizer.lr": "0_learning_rate",
+    "optimizer.inner.lr": "0_learning_rate",
+}
+"""HParams opens on five settings: those that differ, and then the first by name."""
 
 
 def format_banner(
@@ -284,7 +291,12 @@ def write_run_files(
     run = program.run
     text = json.dumps(redact_tree(config.to_json(run, stored=False)), indent=1)
     writer.text(start, "config", f"```json\n{text}\n```")
-    writer.hparams(flatten_config(redact_tree(config.to_json(run))), trial_id=run.out)
+    settings = flatten_config(redact_tree(config.to_json(run)))
+    del settings["out"]  # it names the row
+    settings = {FIRST_HPARAMS.get(name, name): x for name, x in settings.items()}
+    writer.hparams(
+        settings | {"0_parameters": count_weights(program)}, trial_id=run.out
+    )
     writer.layout(_make_layout(program))
     writer.copy_tags(OVERVIEW_TAGS)
     report = program.overlap_report and program.overlap_report()
@@ -311,7 +323,9 @@ def write_config(run: Any, out: storage.AnyPath) -> None:
 
 def _make_layout(program: Program) -> dict[str, dict[str, str]]:
     """Returns the charts of TensorBoard's Custom Scalars page, the losses first."""
-    first = {"Training and held-out loss (nats per token)": "(train|eval)/loss$"}
+    first = {
+        "Training and held-out loss (nats per token)": "(train|eval)/(quick_)?loss$"
+    }
     if program.run.health.monitor:
         causes = "|".join(dict.fromkeys(CAUSES + PAUSES))
         first["Seconds per step, by cause"] = f"monitor/({causes})$"

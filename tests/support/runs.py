@@ -49,7 +49,7 @@ def tiny(tmp_path: Path, **fields) -> config.Run:
             cache=str(tmp_path / "cache"),
             eval_fraction=0.2,
         ),
-        evaluate=config.Evaluate(every=3, batches=2),
+        evaluate=config.Evaluate(every=3, batches=1),
         checkpoint=config.Checkpoint(every=2, keep_last=3),
         sample=config.Sample(tokens=0),
         deterministic=bool(os.environ.get("JAXLAB_TEST_DEVICE")),

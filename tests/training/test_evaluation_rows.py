@@ -1,4 +1,4 @@
-"""The rows of an evaluation depend on neither the layout of a step nor a resume."""
+"""An evaluation's rows depend on neither the size or layout of a step nor a resume."""
 
 import contextlib
 import dataclasses
@@ -29,6 +29,7 @@ def make_run(tmp_path, **changes):
     validation = tmp_path / "held_out.txt"
     validation.write_text("".join(rng.choices("abcdefghijklmnop", k=150 * LENGTH + 3)))
     run = tiny(tmp_path, seq_len=LENGTH, health=config.Health(monitor=False))
+    run = dataclasses.replace(run, evaluate=config.Evaluate(every=3, batches=2))
     options = dataclasses.replace(run.data, validation=str(validation))
     return dataclasses.replace(run, data=options, **changes)
 
@@ -107,7 +108,7 @@ def test_every_layout_logs_the_loss_of_a_plain_loop(tmp_path, seed):
         batches = list(open_held_out(program, job.tokens, job.tokens)())
         result = evaluator.evaluate(program, job.tokens, batches, state)
         params = jax.device_get(program.weights(state))
-    rows = sample_rows(job.tokens, 2 * 24)
+    rows = sample_rows(job.tokens, 32)
     assert list_rows(batches) == rows
     apply = jax.jit(model.build(257).apply)
     expected = compute_loss(apply, params, rows)
@@ -135,6 +136,27 @@ def edit_json(path):
 @dataclasses.dataclass(frozen=True)
 class OwnRun(config.Run):
     """Only its own file can load this config from JSON."""
+
+
+@pytest.mark.parametrize("batch_size", [8, 24, 64])
+def test_new_runs_of_any_batch_size_read_the_same_rows(tmp_path, batch_size):
+    job, rows = start(make_run(tmp_path, model=Pair(), batch_size=batch_size))
+    assert rows == sample_rows(job.tokens, 32)
+
+
+@pytest.mark.parametrize("batches", [6, 3])
+def test_resumed_run_of_0_9_keeps_its_rows_and_interval(tmp_path, batches):
+    """Its 6 batches of 8 sequences are 3 in today's unit."""
+    run = make_run(tmp_path, model=Pair(), batch_size=8)
+    start(run)
+    with edit_json(Path(run.out, "config.json")) as stored:
+        stored["data"]["release"] = "0.9"
+        stored["evaluate"] |= {"every": 40, "batches": 6}
+    with edit_json(Path(run.out, "inputs.json")) as stored:
+        stored["eval_sequences"] = 48
+    job, rows = start(run, evaluate=config.Evaluate(batches=batches))
+    assert rows == sample_rows(job.tokens, 48)
+    assert job.program.run.evaluate.every == 40
 
 
 def test_resumed_run_keeps_its_rows_until_it_asks_for_others(tmp_path):

@@ -71,7 +71,7 @@ def config() -> Run:
         model=Bigram(),
         data=Data("../corpus.txt"),
         mesh=MeshShape(data=RANKS),
-        evaluate=Evaluate(every=PERIOD, batches=26),
+        evaluate=Evaluate(every=PERIOD, batches=5),
         checkpoint=Checkpoint(every=0),
         sample=Sample(tokens=0),
         loggers=("jsonl", log_step),

@@ -1,4 +1,7 @@
-"""Divides the held-out tokens into a validation split and a holdout."""
+"""Divides the held-out tokens into validation and holdout, and plans their use."""
+
+import math
+from typing import NamedTuple
 
 import numpy as np
 
@@ -11,12 +14,40 @@ MIN_ROWS = 20
 """Fewer conversations than this rank checkpoints mostly by chance."""
 MIN_TOKENS = 1000
 """The minimum for plain text, which counts tokens since one document may be a book."""
+STEPS_PER_BATCH = 5
+"""Steps for each batch of the held-out curve; such a batch costs a third of a step."""
+MIN_INTERVAL = 100
+"""The fewest steps between evaluations, which also cost a snapshot and a sample."""
+
+
+class Schedule(NamedTuple):
+    """The steps between evaluations, and between the points of the curve; 0: none."""
+
+    every: int
+    curve_every: int = 0
+    curve_batches: int | None = None
+    """The micro-batches of a point; None: all those of an evaluation."""
+
+
+def plan_evaluations(run: config.Run, tokens: data.Tokens, limit: int = 0) -> Schedule:
+    """Returns the schedule of a run whose evaluations read up to `limit` sequences."""
+    if run.evaluate.every is not None:
+        return Schedule(run.evaluate.every)
+    sequences = min(len(tokens.eval) / run.seq_len, limit or math.inf)
+    cost = STEPS_PER_BATCH * math.ceil(sequences / run.batch_size)
+    unit = run.checkpoint.every or MIN_INTERVAL  # so that evaluations rank checkpoints
+    every = unit * math.ceil(max(MIN_INTERVAL, 2 * cost) / unit)
+    tenth = max(math.ceil(run.steps / 10), STEPS_PER_BATCH)
+    if every <= tenth:
+        return Schedule(every)
+    affordable = tenth // STEPS_PER_BATCH * run.grad_accum_steps
+    return Schedule(every, tenth, affordable if cost > tenth else None)
 
 
 def describe_few_rows(run: config.Run, tokens: data.Tokens) -> str | None:
     """Returns a warning if little data decides between several checkpoints."""
     saves_often = 0 < run.checkpoint.every < run.steps
-    evaluates_often = 0 < run.evaluate.every < run.steps
+    evaluates_often = 0 < plan_evaluations(run, tokens).every < run.steps
     if not (run.checkpoint.keep_best and saves_often and evaluates_often):
         return None
     tokens = select_held_out(tokens, run.evaluate.holdout_fraction)

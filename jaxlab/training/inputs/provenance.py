@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from jaxlab import config, config_resume, data, storage
 from jaxlab.checkpoint.layout import list_committed, may_have_snapshots
-from jaxlab.config_json import count_eval_sequences
+from jaxlab.config_json import EVAL_BATCH, count_eval_sequences
 from jaxlab.errors import UserError
 from jaxlab.system import logs, releases
 from jaxlab.system.files import absolute_path
@@ -191,7 +191,8 @@ def pin_eval_sequences(run: config.Run, before: Provenance | None) -> int:
     if sequences is None:
         sequences = count_eval_sequences(stored)
     batches = stored["evaluate"]["batches"]
-    if run.evaluate.batches == batches:
+    # A shipped config may state an earlier release's rows in today's unit.
+    if run.evaluate.batches in (batches, sequences / EVAL_BATCH):
         return sequences
     if requested != sequences:
         logger.warning(

@@ -35,18 +35,25 @@ class EvalResult(NamedTuple):
 
 
 def evaluate(
-    program: Program, tokens: data.Tokens, batches: Iterable[data.Batch], state: State
+    program: Program,
+    tokens: data.Tokens,
+    batches: Iterable[data.Batch],
+    state: State,
+    tag: str = "",
 ) -> EvalResult:
     """Computes the metrics and a sample; returns a failure instead of raising it.
 
     A failure on only some processes is raised: the others are then waiting in a
-    collective, and could not take part in a save.
+    collective, and could not take part in a save. With `tag`, the result has only the
+    loss, under that name.
     """
     scores: dict[str, float] = {}
     try:
         allocator.release_free_memory()
         params = program.weights(state)
         scores = _compute_scores(program, params, batches, state)
+        if tag:
+            return EvalResult({tag: scores["eval/loss"]}, "")
         scores |= _score_mixture(program, params, tokens, scores["eval/loss"])
         allocator.release_free_memory()
         question = data.first_eval_prompt(tokens)

@@ -2,6 +2,7 @@
 
 import contextlib
 import dataclasses
+import itertools
 import os
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -32,7 +33,11 @@ from jaxlab.training import loggers, precompile, restore, resume, run_info, save
 from jaxlab.training.fit.job import build_fitted_program
 from jaxlab.training.fit.search import suggest_remedies
 from jaxlab.training.inputs import checks, load_tokens, provenance, resolve_init
-from jaxlab.training.inputs.held_out import describe_few_rows
+from jaxlab.training.inputs.held_out import (
+    Schedule,
+    describe_few_rows,
+    plan_evaluations,
+)
 from jaxlab.training.inputs.resolve import resolve_seq_len
 from jaxlab.training.inputs.trainable_tokens import choose_trainable_tokens
 from jaxlab.training.loop import evaluator, hosts, snapshot_schedule
@@ -86,6 +91,8 @@ class Loop(NamedTuple):
     evaluate: Callable[[State], evaluator.EvalResult]
     evaluate_base: Callable[[State], evaluator.EvalResult]
     """Like `evaluate`, but generates no sample."""
+    extend_curve: Callable[[int, State], None]
+    schedule: Schedule
     checkpointer: Checkpointer
     stop_signals: list[str]
 
@@ -179,7 +186,7 @@ def _open_stores(
     folder = storage.as_path(run.out) / "checkpoints"
     local = options.snapshot_folder
     seconds = options.snapshot_seconds or snapshot_schedule.read_mtbf()
-    if 0 < run.evaluate.every < run.steps:
+    if run.evaluate.every is None or 0 < run.evaluate.every < run.steps:
         seconds = seconds or _NEVER_S
     snapshots = stack.enter_context(
         open_snapshots(folder / "snapshots", seconds, logger.info, local=local)
@@ -323,6 +330,8 @@ def open_loop(job: Job, state: State, resume_step: int | None) -> Iterator[Loop]
             timer=timer,
             writer=writer,
             metrics=metrics,
+            checkpointer=checkpointer,
+            schedule=plan_evaluations(run, job.tokens, program.eval_sequences),
         )
         yield Loop(
             next_batch=phases.next_batch,
@@ -332,6 +341,8 @@ def open_loop(job: Job, state: State, resume_step: int | None) -> Iterator[Loop]
             sync_peers=phases.sync_peers,
             evaluate=phases.evaluate,
             evaluate_base=partial(phases.evaluate, with_sample=False),
+            extend_curve=phases.extend_curve,
+            schedule=phases.schedule,
             checkpointer=checkpointer,
             stop_signals=stop_signals,
         )
@@ -421,6 +432,8 @@ class _Phases:
     timer: StepTimer
     writer: Writer
     metrics: StepMetrics
+    checkpointer: Checkpointer
+    schedule: Schedule
     has_evaluated: bool = False
 
     def __post_init__(self) -> None:
@@ -462,3 +475,18 @@ class _Phases:
             program = program._replace(run=run)
         with self.timer("evaluation"), notice:
             return evaluator.evaluate(program, self.job.tokens, self.held_out(), state)
+
+    def extend_curve(self, step: int, state: State) -> None:
+        """Logs a point of the held-out curve; the next evaluation reports a failure."""
+        self.metrics.flush(state)
+        if not self.has_evaluated:
+            self.checkpointer.secure(step, state)
+            self.has_evaluated = True
+        program = self.job.program._replace(evaluate_each=None)
+        batches = itertools.islice(self.held_out(), self.schedule.curve_batches)
+        # Fewer rows get another tag, so that a set of weights has one `eval/loss`.
+        tag = "eval/quick_loss" if self.schedule.curve_batches else "eval/loss"
+        with self.timer("evaluation"):
+            result = evaluator.evaluate(program, self.job.tokens, batches, state, tag)
+        if result.scores:
+            self.metrics.write_eval(step, result)

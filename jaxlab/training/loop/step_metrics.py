@@ -2,12 +2,13 @@
 
 import time
 from collections.abc import Callable
-from typing import NoReturn
+from typing import Any, NoReturn
 
 import jax
 from tqdm import tqdm
 
 from jaxlab.core.state import State
+from jaxlab.core.step import mean_loss
 from jaxlab.errors import UserError
 from jaxlab.parallel import cpu_dispatch
 from jaxlab.parallel.host_batch import to_host
@@ -54,6 +55,7 @@ class StepMetrics:
         self._synchronous = cpu_dispatch.is_synchronous()
         self._last_line = start, time.monotonic()
         self._pending: tuple[int, dict[str, jax.Array]] | None = None
+        self._loss_sums: list[tuple[Any, Any]] = []  # since the last point
 
     def push(self, step: int, state: State, metrics: dict[str, jax.Array]) -> None:
         """Flushes the previous step's metrics, and holds these."""
@@ -83,7 +85,12 @@ class StepMetrics:
         scalars = run_info.step_scalars(values)
         loss = scalars["train/loss"]
         self._bar.set_postfix_str(f"loss {loss:.3f}", refresh=step == self._start + 1)
+        if values["finite"].all() and (count := scalars.get("train/loss_tokens", 1)):
+            self._loss_sums.append((loss * count, count))
         if step % run.log_every == 0 or step in (1, run.steps):
+            if self._loss_sums:
+                loss = scalars["train/loss"] = mean_loss(self._loss_sums)[0]
+                self._loss_sums.clear()
             times = self._timer.lap(step)
             self._writer.scalars(step, scalars | self._schedules(step) | times)
             self._log_line(step, loss, times["time/tokens_per_second"])
@@ -106,13 +113,13 @@ class StepMetrics:
     def write_eval(self, step: int, result: EvalResult) -> None:
         """Writes an evaluation's metrics and sample, and logs its loss."""
         steps = self._run.steps
-        loss = result.scores["eval/loss"]
+        tag, loss = next(iter(result.scores.items()))
         self._writer.scalars(step, result.scores)
         if result.sample:
             self._writer.text(step, "sample", f"```text\n{result.sample}\n```")
         self._writer.flush()  # a run that resumes from this step does not evaluate it
         with tqdm.external_write_mode():
-            logger.info(f"step {step}/{steps}: eval/loss {loss:.4f}")
+            logger.info(f"step {step}/{steps}: {tag} {loss:.4f}")
             if step == steps and result.sample:
                 logger.info(f"sample:\n{result.sample}")
 

@@ -51,7 +51,7 @@ def test_evaluation_keeps_its_sequences_in_smaller_micro_batches():
     candidates = list(search.list_candidates(run, mesh))
     assert len({x.grad_accum_steps for x in candidates}) > 1
     sequences = {count_eval_sequences(config.to_json(x)) for x in candidates}
-    assert sequences == {run.evaluate.batches * run.batch_size}
+    assert sequences == {run.evaluate.batches * 16}
 
 
 def test_values_in_python_and_in_saved_configs_are_fixed(tmp_path):

@@ -130,7 +130,7 @@ def make_run(name, custom, supervised):
         model=Blocks() if custom else model,
         optimizer=optimizer,
         data=config.Data("corpus", cache="cache", eval_fraction=0.2),
-        evaluate=config.Evaluate(every=0, batches=2),
+        evaluate=config.Evaluate(every=0, batches=1),
         checkpoint=config.Checkpoint(every=1),
         sample=config.Sample(tokens=0),
         loggers=(*run.loggers, KillOnce()) if supervised else ("jsonl",),

@@ -139,7 +139,7 @@ ROWS = {
     "Data.mix": Row(("records.jsonl=0.5",), "batches batches error"),
     "Data.allow_change": Elsewhere("tests/training/test_run_inputs.py"),
     "Evaluate.every": Row(1, "output", "one device"),
-    "Evaluate.batches": Row(1, "batches"),
+    "Evaluate.batches": Row(2, "batches"),
     "Evaluate.holdout_fraction": Row(0.99, "batches"),
     "Evaluate.version": Row(1, "batches"),
     "Checkpoint.every": Row(1, "output", "one device"),

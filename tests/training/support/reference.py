@@ -160,6 +160,9 @@ def train(run):
             slow, momentum = exchange(noloco, partner, fast, slow, momentum)
             fast = slow
     params = jax.tree.map(lambda x: x.mean(0), fast)
-    held_out = data.eval_batches(tokens.eval, **sizes, limit=run.evaluate.batches)
+    sequences = 16 * run.evaluate.batches
+    held_out = data.eval_batches(tokens.eval, **sizes, max_sequences=sequences)
     losses = [gradient(params, held_out[i])[0] for i in range(len(held_out))]
-    return Result(merge_adapters(params, frozen), float(np.mean(losses)))
+    counts = [batch.mask_abt.sum() for batch in held_out]
+    loss = float(np.average(losses, weights=counts))
+    return Result(merge_adapters(params, frozen), loss)
