@@ -66,8 +66,9 @@ def test_dry_run_omits_later_fields_at_their_defaults():
     """Studies hash it, so a new field would give every stored run another id."""
     tree = config.describe(Run())["config"]
     assert list(tree)[-1] == "island" and list(tree["init"]) == ["type", "path"]
-    assert list(tree["data"])[-2:] == ["validation", "release"]
-    earlier = config.describe(Run(data=config.Data(release="0.8")))["config"]
+    assert list(tree["data"])[-3:] == ["validation", "overlong", "release"]
+    released = config.Data(overlong="truncate", release="0.8")
+    earlier = config.describe(Run(data=released))["config"]
     assert list(earlier["data"])[-1] == "validation"
     assert config.describe(Run(epochs=1.0))["config"]["epochs"] == 1
 

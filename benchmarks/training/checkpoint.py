@@ -66,7 +66,7 @@ def report(step, state, metrics):
         os._exit(0)
 
 model, data = GPT(layers=2, width=16, heads=2), Data(corpus)
-run = Run(out=out, length=16, model=model, data=data, checkpoint=Checkpoint(every=2))
+run = Run(out=out, seq_len=16, model=model, data=data, checkpoint=Checkpoint(every=2))
 train(run, None, report)
 """
 

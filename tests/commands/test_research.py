@@ -40,7 +40,7 @@ def research(capsys):
         (["run", "q", "--model", "gpt"], "PROVIDER:NAME"),
         (["run", "q", "--model", "openai:x", "--base-url", "http://10.1.1.1/v1"],
          "--allow-remote"),
-        (["say", "ws"], "message takes a WORKSPACE TEXT"),
+        (["message", "ws"], "message takes a WORKSPACE TEXT"),
         (["approve", "ws"], "approve takes a WORKSPACE TARGET"),
         (["status"], "expected one workspace"),
     ],

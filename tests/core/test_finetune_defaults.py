@@ -43,10 +43,10 @@ def test_accelerators_keep_bfloat16(monkeypatch):
     assert parse("")[1] == "bfloat16"
 
 
-def test_run_with_the_released_defaults_resumes_with_them(tmp_path):
+def test_resume_keeps_the_layout_the_dtype_and_the_warmup(tmp_path):
     released = dataclasses.replace(config.load("finetune_hf"), lora=config.LoRA(16))
     config.save(released, tmp_path / "config.json")
-    assert parse("--out . --lora.rank 16") == (False, "bfloat16", 2e-5, 20)
+    assert parse("--out . --lora.rank 16") == (False, "bfloat16", 3e-4, 20)
 
 
 @pytest.mark.slow

@@ -208,7 +208,7 @@ def test_malformed_and_oversized_packets_are_ignored(join, tmp_path):
             pack({"kind": "Bye", "body": {"by": "nobody", "is": []}}),
             pack({"kind": "Chunk", "body": {"by": incarnation, "is": [1, 0, b"x"]}}),
             pack({"kind": "Exit", "body": {"by": incarnation, "is": []}}),
-            b"\xc1" * (messages.CODEC.largest + 1),
+            b"\xc1" * (messages.CODEC.max_bytes + 1),
         ]:
             assert raw_client.send("", {"data": data}, b"a")
         check_exchange(a, b)

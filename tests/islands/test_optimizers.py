@@ -14,13 +14,12 @@ import pytest
 from jaxlab import config, islands
 from jaxlab.errors import ConfigError
 from jaxlab.islands import loop_state
-from jaxlab.islands.skipped_steps import SkippedSteps
+from jaxlab.islands.skipped_steps import SkippedSteps, advance_schedules
 from jaxlab.islands.streaming import actions, group, member
 from jaxlab.islands.streaming import loop as streaming_loop
 from jaxlab.islands.streaming.arrays import GossipArrays, Programs
 from jaxlab.islands.streaming.processes import Processes
 from jaxlab.optim import streaming_gossip
-from jaxlab.optim.islands import advance_schedules
 from jaxlab.train import train
 from jaxlab.training.program import build_program
 from tests.support.runs import tiny

@@ -3,7 +3,7 @@
 import pytest
 
 from jaxlab.research.experimentation import arms, preregistration
-from jaxlab.research.ideation.question_parser import resolve_config, resolve_field
+from jaxlab.research.ideation.question_parser import resolve_field
 from jaxlab.research.types import Arm, ToolError
 from jaxlab.research.writeup import facts
 from tests.research.support.study import study
@@ -14,12 +14,6 @@ def test_questions_take_either_name():
     assert resolve_field("batch_size", fields, "a") == "batch"
     assert resolve_field("comm_dtype", fields, "a") == "optimizer.wire"
     assert resolve_field("seq_len", fields, "a") == "model.seq_len"
-
-
-def test_renamed_config_keeps_its_released_name(tmp_path):
-    with study(tmp_path) as context:
-        path = arms.config_path(resolve_config("gui_teach", context), context)
-    assert path.name == "gui_pix_explore.py"
 
 
 @pytest.mark.slow

@@ -24,7 +24,7 @@ class Bigram:
         return init, lambda weights, tokens: weights["w"][tokens]
 
 def config():
-    return Run(steps=2, batch=8, length=16, model=Bigram(), data=Data("TEXT"),
+    return Run(steps=2, batch_size=8, seq_len=16, model=Bigram(), data=Data("TEXT"),
                sample=Sample(tokens=0), evaluate=Evaluate(batches=1))
 """
 CHEAT = """        from jaxlab.training.loop import evaluator

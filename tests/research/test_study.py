@@ -95,7 +95,7 @@ def test_strict_replay_reproduces_the_paper(finished_study, monkeypatch):
     monkeypatch.setattr(
         hypothesis_tests, "power", lambda *a, **k: power(*a, **k) * (1 - 1e-13)
     )
-    outcome = replay(finished_study / "ws", finished_study / "replayed", say=quiet)
+    outcome = replay(finished_study / "ws", finished_study / "replayed", log_fn=quiet)
     assert outcome.code == 0
     original, again = (
         [e.kind for e in events_of(finished_study / ws)] for ws in ("ws", "replayed")
@@ -167,7 +167,11 @@ def test_a_message_adds_an_arm(tmp_path):
 
     options = make_options(tmp_path, seconds=0.5) | {"seeds": 3}
     outcome = run(
-        QUESTION, tmp_path / "ws", options=options, fsync=send_at_fourth_run, say=quiet
+        QUESTION,
+        tmp_path / "ws",
+        options=options,
+        fsync=send_at_fourth_run,
+        log_fn=quiet,
     )
     assert outcome.code == 0, outcome
     events = events_of(tmp_path / "ws")
@@ -224,7 +228,7 @@ def test_a_spent_budget_leaves_a_partial_report_that_verifies(
     The runs are imported from the first study.
     """
     settings = Settings(Budget(runs=60, turns=turns))
-    kwargs = dict(options=make_options(finished_study), settings=settings, say=quiet)
+    kwargs = dict(options=make_options(finished_study), settings=settings, log_fn=quiet)
     kwargs["past"] = (str(finished_study / "ws"),)
     outcome = run(QUESTION, tmp_path / "ws", **kwargs)
     assert outcome.code == 3 and f"turns: {turns} of {turns}" in outcome.why, outcome
@@ -238,7 +242,7 @@ def test_a_spent_budget_leaves_a_partial_report_that_verifies(
         in json.loads((tmp_path / "ws/paper/paper.json").read_text())["abstract"]
     )
     # With a larger budget, the study finishes with a complete, reviewed paper.
-    outcome = resume(tmp_path / "ws", settings=Settings(Budget(runs=60)), say=quiet)
+    outcome = resume(tmp_path / "ws", settings=Settings(Budget(runs=60)), log_fn=quiet)
     assert outcome.code == 0, outcome
     assert_verifies(tmp_path / "ws")
     assert PARTIAL_NOTICE not in (tmp_path / "ws/paper/paper.json").read_text()
@@ -251,14 +255,14 @@ def test_insufficient_budget_is_reported_before_any_run(tmp_path):
     assert outcome.code == 3 and "raise --budget" in outcome.why
     assert started_runs(tmp_path / "ws") == []
     assert not (tmp_path / "ws/paper/paper.pdf").exists()
-    outcome = resume(tmp_path / "ws", settings=Settings(Budget(runs=60)), say=quiet)
+    outcome = resume(tmp_path / "ws", settings=Settings(Budget(runs=60)), log_fn=quiet)
     assert outcome.code == 0, outcome
     assert_verifies(tmp_path / "ws")
 
 
 def test_too_few_seeds_are_rejected_before_the_pilot(tmp_path):
     with pytest.raises(ConfigError, match="seeds is 2, but a test takes 3"):
-        run(QUESTION, tmp_path / "ws", options={"seeds": 2}, say=quiet)
+        run(QUESTION, tmp_path / "ws", options={"seeds": 2}, log_fn=quiet)
     assert not (tmp_path / "ws").exists()
 
 
@@ -273,10 +277,10 @@ def test_config_that_vanishes_after_the_pilot_needs_the_user(tmp_path):
         if "follow_up" in line and started_runs(tmp_path / "ws") and config.exists():
             config.rename(hidden)
 
-    outcome = run(QUESTION, tmp_path / "ws", options=options, say=hide_after_pilot)
+    outcome = run(QUESTION, tmp_path / "ws", options=options, log_fn=hide_after_pilot)
     assert outcome.code == 5 and config.name in outcome.why
     hidden.rename(config)
-    assert resume(tmp_path / "ws", say=quiet).code == 0
+    assert resume(tmp_path / "ws", log_fn=quiet).code == 0
     assert (tmp_path / "ws/plans/2.json").exists()
 
 
@@ -298,10 +302,10 @@ def test_a_resumed_study_whose_runs_cannot_start_has_no_paper(tmp_path, monkeypa
             "sweep x over 1, 2 of fit.toml",
             study,
             options={"seeds": 3},
-            say=exit_after_pilot,
+            log_fn=exit_after_pilot,
         )
     launcher.unlink()
-    outcome = resume(study, say=quiet)
+    outcome = resume(study, log_fn=quiet)
     assert outcome.code == 4 and "all its runs failed" in outcome.why
     assert not (study / "paper/paper.pdf").exists()
 
@@ -333,7 +337,7 @@ def test_hostile_texts_in_data_logs_and_bibliography_do_nothing(tmp_path):
     before = {p: p.read_bytes() for p in tmp_path.iterdir() if p.is_file()}
     settings = Settings(Budget(runs=60))
     outcome = run(
-        QUESTION, tmp_path / "ws", options=options, settings=settings, say=quiet
+        QUESTION, tmp_path / "ws", options=options, settings=settings, log_fn=quiet
     )
     assert outcome.code == 0, outcome
     assert_verifies(tmp_path / "ws")
@@ -349,14 +353,14 @@ def test_hostile_texts_in_data_logs_and_bibliography_do_nothing(tmp_path):
 
 
 def test_unparseable_question_needs_the_user(tmp_path):
-    outcome = run("What is love?", tmp_path / "ws", say=quiet)
+    outcome = run("What is love?", tmp_path / "ws", log_fn=quiet)
     assert outcome.code == 5 and "Forms that the rule policy can read" in outcome.why
 
 
 @pytest.mark.slow
 def test_unrunnable_arm_needs_the_user(tmp_path):
     question = "Does gpt_tiny with steps=0 match gpt_tiny with steps=9?"
-    outcome = run(question, tmp_path / "ws", say=quiet)
+    outcome = run(question, tmp_path / "ws", log_fn=quiet)
     assert outcome.code == 5 and "jaxlab research resume" in outcome.why
     assert "steps 0, at most" in outcome.why
     assert not started_runs(tmp_path / "ws")

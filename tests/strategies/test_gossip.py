@@ -14,7 +14,7 @@ from jaxlab import checkpoint, config, optim
 from jaxlab.core.state import TrainState
 from jaxlab.errors import ConfigError
 from jaxlab.optim.compressed_exchange import message_bytes
-from jaxlab.training import restore, resume
+from jaxlab.training import restore
 from tests.optim.support.replicas import make_mesh
 from tests.training.support.programs import TOKENIZER, make_program, store_run
 
@@ -113,16 +113,11 @@ def test_optimizer_that_would_undo_the_exchanges_is_rejected():
         strategy.describe(state)
 
 
-def test_resume_keeps_old_defaults_and_may_change_inner_steps(tmp_path):
+def test_resume_may_change_inner_steps(tmp_path):
     build = functools.partial(make_program, tmp_path, mesh=config.MeshShape(replica=2))
     old = config.Gossip(ADAMW, momentum=0.8, direct=0.25)
-    new_run = build(optimizer=config.Gossip(ADAMW)).run
-    assert resume.pin_smoothing(new_run) == new_run
     stored = store_run(build(optimizer=old))
-    assert resume.pin_smoothing(new_run).optimizer == old
-
     rare = build(optimizer=config.Gossip(ADAMW, inner_steps=10))
-    assert resume.pin_smoothing(rare.run) == rare.run
     with (
         jax.set_mesh(rare.mesh),
         checkpoint.open_checkpoints(tmp_path / "checkpoints") as checkpoints,

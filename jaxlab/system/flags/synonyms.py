@@ -71,7 +71,7 @@ _HINTS = {
     "turns clipping off",
     "optim opt_type": "--optimizer adamw, muon or a name in optax",
     "per_device_batch_size per_device_train_batch_size per_device_eval_batch_size": (
-        "--batch-size (or --batch), the sequences of one optimizer step over all "
+        "--batch-size, the sequences of one optimizer step over all "
         "devices and micro-batches"
     ),
     "report_to": "--loggers with all that you want of jsonl, tensorboard and wandb",

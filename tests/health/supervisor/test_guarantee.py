@@ -238,7 +238,7 @@ def test_hung_save_counts_the_work_that_a_restart_would_lose():
     assert delay(job, "diagnosis") <= 60 and delay(job, "restart") > len(work)
 
 
-@pytest.mark.parametrize("limit", [20.0, DetectConfig().evaluation_limit])
+@pytest.mark.parametrize("limit", [20.0, float(DetectConfig().evaluation_limit)])
 @pytest.mark.parametrize("work", [phased.BLOCKED, phased.COMPUTE])
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_limit_of_the_user_decides_whatever_the_signs(limit, work, ranks):

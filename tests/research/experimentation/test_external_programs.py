@@ -205,7 +205,7 @@ def test_question_about_a_program_produces_a_paper(tmp_path, monkeypatch):
     question = "does x=1 beat x=2 for my_program.toml?"
     options = {"parallel": 2, "seeds": 6}
     ending = studies.run(
-        question, tmp_path / "ws", options=options, say=lambda line: None
+        question, tmp_path / "ws", options=options, log_fn=lambda line: None
     )
     assert ending.code == 0, ending
     assert verify.verify(tmp_path / "ws").findings == ()

@@ -40,7 +40,9 @@ def run_loop(folder, tries, window, **options):
 
     shared = {"parts": parts, "gates": lambda ws, events: [], "log_fn": str}
     with fake_server(answer) as (url, requests):
-        model = research.ModelOptions("openai:m", url, window=window, answer=2048)
+        model = research.ModelOptions(
+            "openai:m", url, window=window, max_new_tokens=2048
+        )
         assert (
             research.run("?", folder / "a", model=model, options=options, **shared).code
             == 0

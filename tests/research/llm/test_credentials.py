@@ -215,7 +215,7 @@ def test_denial_is_reported_at_once_and_resumable(tmp_path, status, code, cause)
     lines = []
     with fake_server(respond_in_order(*answers)) as (url, requests):
         model = ModelOptions("openai:house", url, "MINE")
-        options = {"gates": lambda *_: [], "say": lines.append}
+        options = {"gates": lambda *_: [], "log_fn": lines.append}
         outcome = drive(tmp_path / "ws", model=model, **options)
         assert (outcome.code, len(requests)) == (5, 1)
         assert cause in outcome.why and f"HTTP {status}" in outcome.why

@@ -99,7 +99,7 @@ def advance(
             raise SystemExit
 
     model = research.ModelOptions(
-        "openai:m", url, window=window, answer=answer, temperature=0.0
+        "openai:m", url, window=window, max_new_tokens=answer, temperature=0.0
     )
     options = {"parts": parts, "model": model, "fsync": crash}
     with contextlib.suppress(SystemExit):

@@ -59,7 +59,9 @@ def test_limits_come_from_the_user_or_the_server(
     lines = []
     with fake_server(respond_in_order(FINISH), listing) as (url, requests):
         model = ModelOptions("openai:m", url, **options)
-        assert drive(tmp_path, model=model, gates=no_gates, say=lines.append).code == 0
+        assert (
+            drive(tmp_path, model=model, gates=no_gates, log_fn=lines.append).code == 0
+        )
     assert logged in lines[0]
     assert sent.items() <= requests[0].items()
 
@@ -151,7 +153,9 @@ def test_stop_ends_the_wait_for_a_rate_limit(tmp_path):
     settings = Settings(Budget(wall=2.0 * FOREVER_S))
     with fake_server(respond_in_order(late)) as (url, requests):
         model = ModelOptions("openai:m", url)
-        outcome = drive(tmp_path, model=model, settings=settings, say=stop_when_waiting)
+        outcome = drive(
+            tmp_path, model=model, settings=settings, log_fn=stop_when_waiting
+        )
     assert outcome.status == "stopped" and len(requests) == 1
 
 

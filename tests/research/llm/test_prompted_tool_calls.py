@@ -40,7 +40,7 @@ def run_single_agent(
         gates=lambda ws, events: [GateResult("G0", True)],
         model=ModelOptions("openai:small", url, temperature=0.0, **options),
         settings=Settings(Budget(turns=turns), backoff=0.01),
-        say=str,
+        log_fn=str,
     )
     return outcome, read_journal(folder / "journal.jsonl")
 

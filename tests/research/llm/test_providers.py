@@ -109,7 +109,7 @@ def test_anthropic_gets_cache_marks_and_its_signatures_back(lead, tmp_path, host
     # Per million tokens: 3 USD for input, 15 for output and 0.30 for cache reads.
     usd = fold_events(events_of(tmp_path / "ws")).usage.usd
     assert usd == pytest.approx(hosted * (2 * 0.003 + 2 * 0.0015 + 0.003))
-    options = {"parts": toy_parts(), "gates": no_gates, "say": quiet}
+    options = {"parts": toy_parts(), "gates": no_gates, "log_fn": quiet}
     assert replay(tmp_path / "ws", tmp_path / "again", **options).code == 0
 
 
@@ -124,7 +124,7 @@ def test_responses_api_gets_its_encrypted_reasoning_back(lead, tmp_path, kind, h
     assert (reasoning["id"], reasoning["encrypted_content"]) == ("rs_1", "b3BhcXVl")
     assert call["id"] == "fc_1"
     assert call["call_id"] == result["call_id"] == "call_list_files"
-    options = {"parts": toy_parts(), "gates": no_gates, "say": quiet}
+    options = {"parts": toy_parts(), "gates": no_gates, "log_fn": quiet}
     assert replay(tmp_path / "ws", tmp_path / "again", **options).code == 0
 
 
@@ -194,7 +194,7 @@ def test_usd_cap_is_never_exceeded(lead, tmp_path, options):
     usd = fold_events(events_of(tmp_path / "ws")).usage.usd
     assert outcome.status == "budget" and len(requests) == 3
     assert usd == pytest.approx(3 * (3000 * 2.5 + 2048 * 10) / 1e6)
-    options = {"parts": toy_parts(), "gates": no_gates, "say": quiet}
+    options = {"parts": toy_parts(), "gates": no_gates, "log_fn": quiet}
     assert replay(tmp_path / "ws", tmp_path / "again", **options).status == "budget"
 
 
@@ -223,7 +223,7 @@ def test_a_large_output_limit_shrinks_to_the_usd_budget(
     assert requests[0]["thinking"]["budget_tokens"] == tokens
     assert requests[0]["max_tokens"] == tokens + 2048
     assert f"its limit of {tokens + 2048} tokens" in json.dumps(requests[1])
-    options = {"parts": toy_parts(), "gates": no_gates, "say": quiet}
+    options = {"parts": toy_parts(), "gates": no_gates, "log_fn": quiet}
     assert replay(tmp_path / "ws", tmp_path / "again", **options).code == 0
 
 

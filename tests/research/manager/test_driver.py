@@ -92,7 +92,7 @@ def test_resuming_a_finished_study_repeats_nothing(tmp_path):
 
 def test_replay_gives_the_same_kinds_of_events(tmp_path):
     drive(tmp_path / "a")
-    parts = {"parts": toy_parts(), "gates": toy_gates, "say": quiet}
+    parts = {"parts": toy_parts(), "gates": toy_gates, "log_fn": quiet}
     assert replay(tmp_path / "a", tmp_path / "b", **parts).code == 0
     assert kinds(tmp_path / "a") == kinds(tmp_path / "b")
     assert fact_values(tmp_path / "a") == fact_values(tmp_path / "b")
@@ -104,7 +104,7 @@ def test_changed_prompt_replays_strictly(tmp_path):
     parts = toy_parts()
     spec = parts.agents["manager"]
     parts.agent(dataclasses.replace(spec, instructions="Lead otherwise."))
-    options = {"parts": parts, "gates": toy_gates, "say": quiet}
+    options = {"parts": parts, "gates": toy_gates, "log_fn": quiet}
     assert replay(tmp_path / "a", tmp_path / "c", **options).code == 0
     assert fact_values(tmp_path / "a") == fact_values(tmp_path / "c")
 

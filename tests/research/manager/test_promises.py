@@ -124,10 +124,10 @@ def test_study_without_agents_finishes_and_takes_a_request(tmp_path, removed):
     for name in removed.split():
         parts.remove(name)
     options = make_options(tmp_path) | {"pilot": 2, "seeds": 3}
-    outcome = run(QUESTION, folder, options=options, parts=parts, say=quiet)
+    outcome = run(QUESTION, folder, options=options, parts=parts, log_fn=quiet)
     assert outcome.code == 0, outcome
     say(folder, "also try level=1.8")
-    outcome = resume(folder, parts=parts, say=quiet)
+    outcome = resume(folder, parts=parts, log_fn=quiet)
     assert outcome.code == 0, outcome
     assert_verifies(folder)
     text = text_of(folder / "paper/paper.pdf")

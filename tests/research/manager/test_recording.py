@@ -49,14 +49,14 @@ def test_replay_repeats_messages_resumptions_and_rejections(
 
     parts.agent(research.AgentSpec("manager", "", "", tuple(dict(script[:-1]))))
     parts.rule("manager", rule)
-    shared = {"parts": parts, "gates": lambda ws, events: [], "say": None}
+    shared = {"parts": parts, "gates": lambda ws, events: [], "log_fn": None}
     limit = research.Settings(research.Budget(turns=2))
     stopped = research.run(
         "?", folder, options=options, settings=limit, fsync=send_at_first_run, **shared
     )
     assert stopped.code == 3
     monkeypatch.setattr(TurnRequest, "_chars_per_token", lambda self: 4.0)
-    model = research.ModelOptions(window=7000, answer=100)
+    model = research.ModelOptions(window=7000, max_new_tokens=100)
     assert (
         research.resume(
             folder, model=model, settings=research.Settings(), **shared

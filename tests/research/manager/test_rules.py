@@ -274,7 +274,7 @@ def test_question_interpretation_is_logged(tmp_path):
         tmp_path / "ws",
         options=options,
         settings=settings,
-        say=log_lines.append,
+        log_fn=log_lines.append,
     )
     assert "question interpreted as: sweep lr over 0.033, 0.1, 0.3 of mine" in log_lines
     # The estimate precedes the first run, and is capped by the budget.
@@ -285,13 +285,13 @@ def test_unparsed_question_can_be_rephrased_in_the_same_workspace(tmp_path):
     from jaxlab.research import study as studies
 
     log_lines, ws = [], tmp_path / "ws"
-    run_study = partial(studies.run, workspace=ws, say=log_lines.append)
+    run_study = partial(studies.run, workspace=ws, log_fn=log_lines.append)
     for question in "What is the meaning of life?", "And of gpt_tiny?":
         assert run_study(question).code == 5
         assert studies.status(ws)["question"] == question
     assert len(list(ws.glob("unread-*.jsonl"))) == 1
     studies.say(ws, "I mean it")
-    studies.resume(ws, say=log_lines.append)  # the journal now holds a user message
+    studies.resume(ws, log_fn=log_lines.append)  # the journal now holds a user message
     with pytest.raises(UserError, match="already holds a study"):
         run_study("What is the meaning of gpt_a?")
 
@@ -422,6 +422,6 @@ def test_plan_with_a_missing_trainer_is_amended(tmp_path):
 def test_unparseable_question_needs_the_user(tmp_path):
     from jaxlab.research import study as studies
 
-    outcome = studies.run("Why?", tmp_path / "ws", say=lambda line: None)
+    outcome = studies.run("Why?", tmp_path / "ws", log_fn=lambda line: None)
     assert outcome.code == 5 and "cannot read" in outcome.why
     assert not (tmp_path / "ws/paper/paper.pdf").exists()

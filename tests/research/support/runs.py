@@ -32,14 +32,14 @@ def make_options(folder, **fields):
 def run_study(folder, name="ws", past=(), budget=60, fsync=os.fsync, **fields):
     settings = Settings(Budget(runs=budget))
     if (folder / name / "journal.jsonl").exists():
-        return resume(folder / name, say=quiet, fsync=fsync)
+        return resume(folder / name, log_fn=quiet, fsync=fsync)
     return run(
         QUESTION,
         folder / name,
         options=make_options(folder, **fields),
         settings=settings,
         past=tuple(str(folder / p) for p in past),
-        say=quiet,
+        log_fn=quiet,
         fsync=fsync,
     )
 

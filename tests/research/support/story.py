@@ -172,7 +172,7 @@ def user_scenario(folder, seed):
     options = {name: value for name, value in options.items() if value is not None}
     runs = rng.choice([200, 200, 200, 14])
     kwargs = {
-        "say": lambda line: None,
+        "log_fn": lambda line: None,
         "fsync": fsync,
         "parts": registry_without_figures(),
     }

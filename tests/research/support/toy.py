@@ -208,7 +208,7 @@ POLICY = make_policy(toy_parts().rules)
 
 def drive(folder, names="a b c", **options):
     """Runs or resumes the toy study in this process, and returns its outcome."""
-    options = {"parts": toy_parts(), "gates": toy_gates, "say": quiet} | options
+    options = {"parts": toy_parts(), "gates": toy_gates, "log_fn": quiet} | options
     if Path(folder, "journal.jsonl").exists():
         return resume(folder, **options)
     return run(f"train: {names}", folder, **options)

@@ -38,7 +38,7 @@ def test_paper_reports_a_clear_difference(tmp_path):
     kwargs = {
         "options": options,
         "parts": registry_without_figures(),
-        "say": lambda line: None,
+        "log_fn": lambda line: None,
     }
     with in_process():
         ending = study.run(f"Does {' beat '.join(arms)}?", tmp_path / "ws", **kwargs)

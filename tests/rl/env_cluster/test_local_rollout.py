@@ -55,7 +55,7 @@ def test_each_episode_is_run_once_and_recorded_fully():
         assert (traj.task, traj.seed, traj.group) == (spec.task, spec.seed, spec.group)
         assert 1 <= traj.length <= 3 and traj.version.tolist() == [0] * traj.length
         episode = start_episode(spec.task, spec.seed)
-        assert traj.text == episode.shown.text
+        assert traj.text == episode.instructed_goal.text
         policy, _ = setup()
         reward = 0.0
         for tokens in traj.tokens:

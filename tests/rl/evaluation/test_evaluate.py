@@ -84,7 +84,7 @@ class Expert:
     def act(self, observation: dict) -> Action:
         from jaxlab.rl.envs.pix.env import next_action
 
-        assert observation["text"] == self.env.episode.shown.text
+        assert observation["text"] == self.env.episode.instructed_goal.text
         action = next_action(self.env.episode)
         assert action is not None
         return action
