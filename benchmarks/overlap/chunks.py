@@ -108,13 +108,14 @@ def run(options: Options) -> dict[str, Any]:
     """Returns the report."""
     import jax
 
+    from benchmarks.overlap.support.hardware import measure_hardware
     from jaxlab.overlap.analysis import cost_model
 
     device = jax.devices()[0]
     options = resolve(options, device.platform == "cpu")
-    data_sheet = cost_model.find_hardware(
-        device.device_kind
-    ) or cost_model.measure_hardware([device])
+    data_sheet = cost_model.find_hardware(device.device_kind) or measure_hardware(
+        [device]
+    )
     local = options.hidden // options.size
     shapes = {"up": (options.width, local), "down": (local, options.width)}
     rows, peaks, launches = [], [], []

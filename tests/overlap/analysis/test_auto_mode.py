@@ -13,7 +13,7 @@ from jax.sharding import PartitionSpec as P
 
 from benchmarks.overlap import predict as bench
 from jaxlab.overlap import Policy, explain, overlap, policy, schedule_report
-from jaxlab.overlap.analysis import calibration, cost_model
+from jaxlab.overlap.analysis import calibration
 from jaxlab.overlap.analysis.cost_model import H100
 from jaxlab.overlap.analysis.matmul_flops import count_flops, independent_flops
 
@@ -133,7 +133,6 @@ def test_unknown_accelerator_is_reported_and_not_probed(monkeypatch):
     mesh, device = make_mesh(), dict(platform="gpu", device_kind="NVIDIA A100")
     fake = types.SimpleNamespace(**device)
     monkeypatch.setattr(policy, "get_target_device", lambda: fake)
-    monkeypatch.delattr(cost_model, "measure_hardware")
     with jax.set_mesh(mesh):
         sites = explain(manual_mlp, *abstract_args(), log=lambda text: None).sites
     assert [s.form for s in sites] == ["plain", "plain"]

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from benchmarks.overlap.support.hardware import measure_hardware
 from jaxlab.overlap.analysis import cost_model
 
 KINDS: tuple[cost_model.Kind, ...] = ("gather", "scatter", "reduce")
@@ -298,7 +299,7 @@ def test_find_hardware_by_device_kind(kind, chip):
 @pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 3])
 def test_measured_cpu_keeps_the_baseline(count):
-    measured = cost_model.measure_hardware(jax.devices()[:count])
+    measured = measure_hardware(jax.devices()[:count])
     numbers = (
         measured.peak,
         measured.memory_rate,
@@ -316,4 +317,4 @@ def test_measured_cpu_keeps_the_baseline(count):
 
 def test_measuring_no_devices_raises():
     with pytest.raises(ValueError, match="no devices"):
-        cost_model.measure_hardware([])
+        measure_hardware([])
