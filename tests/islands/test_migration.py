@@ -26,7 +26,7 @@ from jaxlab.train import train
 from jaxlab.training import restore
 from jaxlab.training.program import build_program
 from tests.islands.support.turns import take_turns
-from tests.promises import read_samples, write_samples
+from tests.promises import read_samples
 from tests.support.runs import ROOT, losses, metrics, xla_flags
 from tests.support.waiting import PATIENCE_S, wait_until
 
@@ -131,7 +131,7 @@ def test_migrated_islands_train_together(recorded):
     """One resumes from its config.json, and the other by its original command."""
     flags = "--steps 1500 --ema 0.9 --evaluate.every 0 --loggers jsonl".split()
     flags += "--island.name=b", "--out=runs/b"
-    commands = ["runs/a/config.json"], ["gpt_islands", *write_samples.TINY, *flags]
+    commands = ["runs/a/config.json"], ["gpt_islands", *read_samples.TINY, *flags]
     offsets = [Path(f"runs/{x}/island.json").read_text() for x in "ab"]
     env = os.environ | {"XLA_FLAGS": xla_flags(1), "PYTHONPATH": str(ROOT)}
 

@@ -57,6 +57,10 @@ ACCUMULATED_ARGV = f"""gpt_tiny --out runs/accumulated {_SHORT} --steps 45
 LOCAL_STEPS_ARGV = f"""gpt_gossip --out runs/gossip {_SHORT} --steps 24
  --optimizer.inner-steps 4 --optimizer.inner.lr 0.02 --optimizer.inner.warmup 5
  --optimizer.inner.schedule constant""".split()
+TINY = """--steps 60 --batch-size 8 --seq-len 16 --log-every 20 --sample.tokens 8
+ --model.layers 1 --model.width 4 --model.heads 2 --model.kv-heads 1 --model.mlp 8
+ --evaluate.every 30 --evaluate.batches 2 --checkpoint.every 0
+ --data.corpus texts --data.cache tokens --data.eval-fraction 0.2""".split()
 FINETUNE_ARGV = f"""finetune_hf --out runs/finetune {_LOGGED} --init.path base
  --epochs 2 --batch-size 8 --seq-len 64 --optimizer.lr 0.003 --data.corpus chats.jsonl
  --data.cache chat_tokens --data.eval-fraction 0.2 --health.no-monitor""".split()

@@ -33,12 +33,9 @@ from pathlib import Path
 from typing import Any
 
 import read_samples
+from read_samples import TINY
 
 WORDS = "def return self value none for in range if else import class yield".split()
-TINY = """--steps 60 --batch-size 8 --seq-len 16 --log-every 20 --sample.tokens 8
- --model.layers 1 --model.width 4 --model.heads 2 --model.kv-heads 1 --model.mlp 8
- --evaluate.every 30 --evaluate.batches 2 --checkpoint.every 0
- --data.corpus texts --data.cache tokens --data.eval-fraction 0.2""".split()
 ENDLESS = "--steps 1000000 --evaluate.every 0 --optimizer.schedule constant".split()
 
 

@@ -38,7 +38,7 @@ def _reduce_scatter(plan: Plan, x, w):
 
 def _reduce_scatter_backward(plan: Plan, saved, dy):
     x, w = saved
-    dual = plan.dual._replace(result=x.dtype)
+    dual = plan.dual._replace(out_dtype=x.dtype)
     dx, gathered = gather(dual, dy.astype(x.dtype), w.T)
     return dx, _weight_grad(plan, x, gathered, w)
 

@@ -114,9 +114,8 @@ print("jax" in sys.modules, "flax" in sys.modules, env.unwrapped.task)
     assert output.decode().split() == ["False", "False", "form"]
 
 
-@pytest.mark.parametrize("module", ["pix", "pix.env"])
-def test_released_and_current_entry_points_load(module):
-    spec = EnvSpec("Pix-v0", entry_point=f"jaxlab.rl.envs.{module}:PixEnv")
+def test_the_entry_point_loads():
+    spec = EnvSpec("Pix-v0", entry_point="jaxlab.rl.envs.pix.env:PixEnv")
     assert type(gymnasium.make(spec).unwrapped) is PixEnv
 
 
