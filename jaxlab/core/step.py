@@ -250,7 +250,7 @@ def _skip_padding(function: Callable[[Batch], Any], micro: Batch) -> Any:
     return jax.lax.cond(jnp.any(micro.mask_abt != 0), function, lambda _: zeros, micro)
 
 
-def mean_loss(sums: list[tuple[Array, Array]]) -> tuple[float, int]:
+def mean_loss(sums: list[tuple[chex.Numeric, chex.Numeric]]) -> tuple[float, int]:
     """Reduces `eval_step`'s sums in float64 to the mean loss and the token count."""
     nll, count = np.asarray(jax.device_get(sums), np.float64).sum(axis=0).tolist()
     return nll / count, int(count)

@@ -128,7 +128,7 @@ class SplitRule(NamedTuple):
 def _contains(ordered: np.ndarray, value: int) -> bool:
     if not len(ordered) or value > ordered[-1]:
         return False
-    return ordered[ordered.searchsorted(np.uint64(value))] == value
+    return bool(ordered[ordered.searchsorted(np.uint64(value))] == value)
 
 
 def hash_messages(messages: Sequence[Mapping[str, Any]]) -> RowHash:

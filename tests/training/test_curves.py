@@ -3,7 +3,6 @@
 import dataclasses
 import math
 import random
-import types
 from pathlib import Path
 
 import jax
@@ -12,7 +11,7 @@ import pytest
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from tensorboard.plugins.hparams import metadata
 
-from jaxlab import config, training
+from jaxlab import config, data, training
 from jaxlab.train import train
 from jaxlab.training.inputs.held_out import plan_evaluations
 from jaxlab.training.loop import evaluator
@@ -36,7 +35,8 @@ def test_any_run_gets_ten_points_for_a_tenth_of_its_work(seed):
             checkpoint=config.Checkpoint(every=rng.choice([0, 7, 100, 500])),
         )
         sequences = round(10 ** rng.uniform(0, 4))
-        tokens = types.SimpleNamespace(eval=range(sequences * run.seq_len))
+        ids = np.broadcast_to(np.uint8(0), sequences * run.seq_len)
+        tokens = data.Tokens(ids, ids, data.byte_tokenizer(), {})
         every, curve_every, curve_batches = plan_evaluations(run, tokens, 1024)
         batches = math.ceil(min(sequences, 1024) / run.batch_size)
         points = run.steps // curve_every if curve_every else 0

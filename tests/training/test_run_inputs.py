@@ -175,13 +175,14 @@ def test_a_change_that_may_move_rows_across_the_split_is_refused(
     before = record_inputs(run)
     if release == "0.9":  # which recorded no split
         before = before._replace(split=provenance.Split())
-    provenance.check_resume(run, before, record_inputs(run))
+    config.save(run, tmp_path / "config.json")
+    provenance.check_resume(run, before, record_inputs(run), 5)
     write(changed)
     now = record_inputs(run)
     if moves_rows:
         with pytest.raises(UserError, match="rows may move .* undo the change"):
-            provenance.check_resume(run, before, now)
-    provenance.check_resume(with_data(run, allow_change=moves_rows), before, now)
+            provenance.check_resume(run, before, now, 5)
+    provenance.check_resume(with_data(run, allow_change=moves_rows), before, now, 5)
 
 
 @pytest.mark.slow
@@ -206,7 +207,8 @@ def test_released_run_keeps_its_batches_and_is_compared_by_name(tmp_path, caplog
     for _ in range(2):  # the second time from its own record
         before = provenance.read_provenance(run.out)
         assert provenance.pin_inputs(run, before).data.overlong == "split"
-        provenance.write_provenance(run.out, provenance.check_resume(run, before, now))
+        inputs = provenance.check_resume(run, before, now, 5)
+        provenance.write_provenance(run.out, inputs)
     (message,) = caplog.messages
     assert "trained on a.jsonl, not b" in message
     (tmp_path / provenance.INPUTS_FILE).write_text("{")

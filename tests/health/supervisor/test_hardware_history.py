@@ -179,9 +179,9 @@ def test_parse_host_events_maps_events_to_slots():
     assert host_event.affected_slots() == [Slot("a", 0)]  # a single slot uses all GPUs
     assert host_event._replace(slots=2).affected_slots() == [Slot("a", 1)]
     assert host_event._replace(
-        slots=4, fact=FELL_OFF_BUS._replace(slot=None)
+        slots=4, event=FELL_OFF_BUS._replace(slot=None)
     ).affected_slots()[3] == ("a", 3)
-    unused = host_event._replace(slots=2, fact=FELL_OFF_BUS._replace(slot=2))
+    unused = host_event._replace(slots=2, event=FELL_OFF_BUS._replace(slot=2))
     assert unused.affected_slots() == [] and parse_host_events("a", agent, {}) == []
     with pytest.raises(ValueError):
         parse_host_events(

@@ -109,6 +109,7 @@ ROWS = {
     "Run.ema": Row(0.99, "step", "ema"),
     "Run.recipe": Row(1, "step", "ema"),
     "Run.on_nonfinite": Row("skip", "step"),
+    "Run.allow_change": Elsewhere("tests/test_config_resume.py"),
     "Run.log_every": Row(2, "output", "one device"),
     "Run.profile": Elsewhere("tests/training/test_profiler.py"),
     "Run.loggers": Row(("jsonl",), "output", "one device"),
