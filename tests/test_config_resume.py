@@ -50,7 +50,9 @@ def test_devices_and_permissions_are_not_inherited(start):
 
 def test_warm_starts_keep_the_inner_optimizer(start):
     plain = start("gpt_tiny --lr 0.125").optimizer
-    assert start("gpt_tiny --optimizer gossip").optimizer.inner == replace(plain, b1=0.0)
+    assert start("gpt_tiny --optimizer gossip").optimizer.inner == replace(
+        plain, b1=0.0
+    )
     assert start("gpt_tiny --island.name a").optimizer == plain
 
 

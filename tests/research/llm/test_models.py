@@ -43,7 +43,12 @@ def dummy_keys(monkeypatch):
     "entry, options, logged, sent",
     [
         (VLLM, {}, "131072 (the server)", {"max_tokens": 16_384}),
-        (VLLM, {"window": 9000, "max_new_tokens": 99}, "9000 (--window)", {"max_tokens": 99}),
+        (
+            VLLM,
+            {"window": 9000, "max_new_tokens": 99},
+            "9000 (--window)",
+            {"max_tokens": 99},
+        ),
         (VLLM, {"thinking": 500}, "thinking 500", {"thinking_token_budget": 500}),
         (LLAMA, {"thinking": 0}, "8000 (the", {"thinking_budget_tokens": 0}),
         (ROUTER, {}, "99000 (the server)", {"max_tokens": 9000}),
