@@ -143,9 +143,8 @@ class LocalBackend(Backend):
         """Starts a non-daemon process; it and its children exit with this one."""
         is_env_host = process.name.startswith("host")
         context = self._fork if is_env_host else self._spawn
-        handle = context.Process(
-            target=run_child, args=(process.main, process.spec), name=process.name
-        )
+        arguments = dict(os.environ), process.main, process.spec
+        handle = context.Process(target=run_child_in, args=arguments, name=process.name)
         handle.start()
         return handle
 
@@ -161,6 +160,15 @@ class LocalBackend(Backend):
     def handle_pid(self, handle: BaseProcess) -> int | None:
         """Returns the process id."""
         return handle.pid
+
+
+def run_child_in(
+    environment: dict[str, str], main: Callable[[Any], None], spec: object
+) -> None:
+    """Calls `run_child` with these variables; a fork server has those of its start."""
+    os.environ.clear()
+    os.environ.update(environment)
+    run_child(main, spec)
 
 
 def run_child(main: Callable[[Any], None], spec: object) -> None:

@@ -18,7 +18,7 @@ from jaxlab.rl.data_manager.scheduler import RolloutScheduler
 from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.data_manager.trajectory import Step, collate, stack_steps
 from jaxlab.rl.env_cluster.factory import make_env
-from jaxlab.rl.runtime.local_backend import LocalBackend, run_child
+from jaxlab.rl.runtime.local_backend import LocalBackend, run_child_in
 from jaxlab.rl.training import update
 from tests.support.fork_server import start_forked
 
@@ -51,18 +51,12 @@ def smallest(out, **fields) -> RLRun:
     return tiny(out, rollout=Rollout(max_lag=0, buckets=(1,), workers=1), **fields)
 
 
-def _run_child(environment, main, spec):
-    os.environ.clear()  # the fork server has that of its first user
-    os.environ.update(environment)
-    run_child(main, spec)
-
-
 class _ForkingBackend(LocalBackend):
     def start(self, process):
         if process.name.startswith("host"):
             return super().start(process)
         arguments = dict(os.environ), process.main, process.spec
-        return start_forked(_run_child, *arguments, preload=PRELOADED)
+        return start_forked(run_child_in, *arguments, preload=PRELOADED)
 
 
 def fork_processes():
@@ -136,7 +130,7 @@ def _synchronous(run, store, env):
         )
         versions.append(jax.device_get(state.params))
         with store.database.transaction() as t:
-            t.run("UPDATE grouping SET state = 'USED'")
+            t.execute("UPDATE grouping SET state = 'USED'")
         store.publish(version + 1, version + 1, "none", "00")
     return versions
 
