@@ -340,6 +340,8 @@ def test_gpt_tiny_resumes_with_the_defaults_that_it_began_with(tmp_path, capsys)
     earlier = resolve("gpt_tiny --model.layers 4 --model.width 192 --steps 800")
     assert new.model != earlier.model
     config.save(earlier, tmp_path / "config.json")
+    (tmp_path / "checkpoints/1").mkdir(parents=True)
+    (tmp_path / "versions.json").write_text('{"command": ["jaxlab", "train"]}')
     assert resolve("gpt_tiny") == resolve(str(ROOT / "configs/gpt_tiny.py")) == earlier
     for flag in "--steps", "--max_steps":
         longer = resolve(f"gpt_tiny {flag} {new.steps}")

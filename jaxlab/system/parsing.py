@@ -62,7 +62,7 @@ class Quantity(NamedTuple):
 
 def open_text(
     binary: Any, encoding: str | None = None, errors: str = "strict"
-) -> io.TextIOWrapper:
+) -> "io.TextIOWrapper[io.BufferedReader]":
     """Opens bytes as text, without a byte order mark; a line feed ends each line.
 
     With `encoding` None, the first bytes decide between UTF-8, UTF-16 and UTF-32.

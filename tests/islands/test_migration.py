@@ -33,14 +33,14 @@ from tests.support.waiting import PATIENCE_S, wait_until
 PACED = """
 import sys, time
 from pathlib import Path
-from jaxlab import config
+from jaxlab.commands._stored_run import parse_run
 from jaxlab.train import train
 
 def hold_back(*_):
     if not Path("enough").exists():
         time.sleep(0.2)
 
-train(config.parse(sys.argv[1:]), print, hold_back)
+train(parse_run(sys.argv[1:], "train"), print, hold_back)
 """
 STREAMING_OF_0_9 = {
     "type": "Island",

@@ -28,7 +28,15 @@ from jaxlab.training.loop import setup
 from jaxlab.training.loop.input_pipeline import open_input_pipelines
 from tests.support import ROOT
 from tests.support.runs import read_rows, tiny
-from tests.training.support.options import CONTEXTS, MODES, ROWS, Bigram, Elsewhere, Row
+from tests.training.support.options import (
+    CONTEXTS,
+    MODES,
+    PERMISSIONS,
+    ROWS,
+    Bigram,
+    Elsewhere,
+    Row,
+)
 
 CLASSES = [getattr(config, name) for name in config.__all__]
 SECTIONS = {x.__name__: x for x in CLASSES if dataclasses.is_dataclass(x)}
@@ -185,6 +193,9 @@ def test_field_has_its_effect(folder, monkeypatch, name):
         run = set_field(make_baseline(folder, context, mode), path, value)
         if mode == "init" and path.startswith("model."):  # as its flag would
             run = set_field(run, "model_overrides", (path.removeprefix("model."),))
+        if mode == "resume" and (permission := PERMISSIONS.get(name)):
+            assert permission.replace("_", "-") in str(observe(run, mode, "error"))
+            run = set_field(run, permission, True)
         after = observe(run, mode, effect)
         is_error = isinstance(after, UserError)
         assert is_error == (effect == "error"), (mode, str(after)[:300])

@@ -129,9 +129,13 @@ def test_changed_data_gets_a_warning_and_moved_data_does_not(run, capsys):
     train(with_data(run, corpus="moved"))
     assert "warning" not in capsys.readouterr().err
     Path("corpus/0.txt").unlink()
-    train(run)
+    with pytest.raises(UserError, match="has finished, and corpus is not what"):
+        train(run)
+    train(dataclasses.replace(run, epochs=2.0))
     assert "on corpus, whose tokens have changed" in capsys.readouterr().err
     Path("corpus").rename("other")
+    Path("other/1.txt").unlink()
+    run = dataclasses.replace(run, epochs=3.0)
     train(with_data(run, corpus="other", allow_change=True))
     assert "on corpus, not other" in capsys.readouterr().err
 

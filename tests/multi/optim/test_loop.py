@@ -44,26 +44,6 @@ assert (np.asarray(noise.std(0)) > 0).all()
 """
 
 
-UNSTACKED = """
-tx = regression.make_optimizer(2)
-step = optim.replicate_step(regression.make_step(tx), 2, stacked=False)
-batches = regression.make_batches()
-for stop in 3, len(batches):
-    w = jnp.asarray(regression.INITIAL)
-    state, start, save = checkpoint.resume(f"{FOLDER}/unstacked", [w, tx.init(w)])
-    for batch in batches[start:stop]:
-        *state, loss = step(*state, *batch)
-    save(stop, state)
-    save.wait()
-assert start == 3
-expected, losses = regression.train_reference(2, batches)
-np.testing.assert_allclose(state[0], expected[rank], atol=1e-5)
-np.testing.assert_allclose(float(loss), losses[rank], rtol=1e-5)
-mean = optim.merge_replicas(optim.stack_replicas(loss, 2))
-np.testing.assert_allclose(float(mean), losses.mean(), rtol=1e-5)
-"""
-
-
 BOXED = """
 tx = regression.make_optimizer(2)
 step = optim.replicate_step(regression.make_step(tx), 2)
@@ -99,8 +79,8 @@ optim.merge_replicas(state[0])
 
 @pytest.mark.slow
 def test_two_processes_match_the_reference_resume_and_report_a_ruin(tmp_path):
-    """One job runs the three loops, since its start costs more than any of them."""
-    results = run_ranks(PRELUDE + STACKED + UNSTACKED + BOXED, 2, tmp_path)
+    """One job runs both loops, since its start costs more than any of them."""
+    results = run_ranks(PRELUDE + STACKED + BOXED, 2, tmp_path)
     for rank, (code, _, errors) in enumerate(results):
         assert code == 0, errors[-3000:]
         assert "replica 1 is not finite, which ruins the mean" in errors

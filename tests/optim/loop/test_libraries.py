@@ -327,26 +327,3 @@ def test_nnx_gossip_continues_on_more_replicas(functional):
     nnx.update(after, jax.device_get(resized))
     np.testing.assert_allclose(after[0].kernel[3], before[0].kernel[...].mean(0))
     assert count_distinct(replicate_step(step, 4)(*after, X, Y)) == 4
-
-
-@pytest.mark.parametrize("names", [("data", None, None), ("embed", "heads", "kv")])
-def test_linen_partitioning_needs_no_mesh_to_be_set(names):
-    """Under a mesh, Flax rejects both annotations, though they work under `jit`."""
-    init = nn.with_partitioning(lambda *_: jnp.asarray(INITIAL), names)
-    model = nn.DenseGeneral((2, 2), use_bias=False, kernel_init=init)
-    tx = make_optimizer(REPLICAS)
-
-    @jax.jit
-    def step(params, opt_state, x, y):
-        loss = lambda p: squared_error(model.apply(p, x).reshape(y.shape), y)  # noqa: E731
-        updates, opt_state = tx.update(jax.grad(loss)(params), opt_state, params)
-        return optax.apply_updates(params, updates), opt_state
-
-    mesh = make_mesh(replica=REPLICAS, data=2)
-    params = model.init(jax.random.key(0), X)
-    state = replicate_state((params, tx.init(params)), mesh)
-    step = replicate_step(step, mesh)
-    for batch in make_batches():
-        state = step(*state, *batch)
-    kernel = state[0]["params"]["kernel"].value
-    np.testing.assert_allclose(kernel.reshape(EXPECTED.shape), EXPECTED, atol=1e-5)

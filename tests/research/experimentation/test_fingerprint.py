@@ -85,7 +85,8 @@ class Bigrams:
 def config():
     data = Data({corpus!r}, cache={cache!r}, eval_fraction=0.2)
     return Run(
-        steps=2, batch=2, length=8, model=Bigrams(), data=data, sample=Sample(tokens=0)
+        steps=2, batch_size=2, seq_len=8, model=Bigrams(), data=data,
+        sample=Sample(tokens=0),
     )
 '''
 

@@ -192,7 +192,7 @@ def test_long_delays_and_quota_errors_are_not_retried(tmp_path):
 @pytest.mark.slow
 def test_requests_use_portable_fields_and_ids(tmp_path):
     _, requests = run_with_server(
-        tmp_path / "ws", policy_handler(POLICY), names="a", answer=512
+        tmp_path / "ws", policy_handler(POLICY), names="a", max_new_tokens=512
     )
     assert {body["max_tokens"] for body in requests} == {512}
     assert not any("max_completion_tokens" in body for body in requests)
@@ -238,7 +238,7 @@ def test_truncated_responses_are_reported(tmp_path):
             reply["choices"][0]["finish_reason"] = "length"
         return reply
 
-    outcome, requests = run_with_server(tmp_path / "a", answer, answer=700)
+    outcome, requests = run_with_server(tmp_path / "a", answer, max_new_tokens=700)
     assert outcome.code == 0
     assert "cut off at its limit of 700 tokens" in json.dumps(requests[1]["messages"])
 
@@ -363,7 +363,7 @@ def test_long_session_is_compacted_to_fit_the_window(tmp_path):
         answer,
         settings=Settings(Budget(turns=400)),
         window=window,
-        answer=500,
+        max_new_tokens=500,
         parts=parts,
         gates=passing,
     )
@@ -424,7 +424,7 @@ def test_task_larger_than_the_window_needs_the_user(tmp_path):
         policy_handler(POLICY),
         names="a " * 4000,
         window=3000,
-        answer=500,
+        max_new_tokens=500,
     )
     assert outcome.code == 5 and not requests
     assert "more than the model's window of 3000" in outcome.why
@@ -441,7 +441,7 @@ def test_rule_model_parses_the_digest(tmp_path):
         policy_handler(POLICY),
         names=names,
         window=6000,
-        answer=300,
+        max_new_tokens=300,
         parts=parts,
     )
     assert outcome.code == 0, outcome

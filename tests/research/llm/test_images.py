@@ -104,7 +104,7 @@ def test_compaction_drops_images_first(tmp_path):
         return chat_completion(call, usage=usage)
 
     outcome, requests = run_with_paper(
-        tmp_path / "ws", answer, window=16_000, answer=500
+        tmp_path / "ws", answer, window=16_000, max_new_tokens=500
     )
     assert outcome.code == 0, outcome
     image_counts = [len(image_urls(body)) for body in requests]

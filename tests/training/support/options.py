@@ -75,7 +75,7 @@ CONTEXTS = {
         "checkpoint.every": 0,
     },
     "records": {"data.corpus": "records.jsonl"},
-    "pairs": {"data.corpus": "pairs.jsonl"},
+    "pairs": {"data.corpus": "pairs.jsonl", "data.overlong": "truncate"},
     "gpt": WITH_GPT,
     "qk_norm": {**WITH_GPT, "model.qk_norm": True},
     "window": {**WITH_GPT, "model.window": 4},
@@ -100,9 +100,9 @@ ROWS = {
     "Run.out": Row("/dev/null/run", "error"),
     "Run.steps": Row(9, "step"),
     "Run.epochs": Row(0.5, "step"),
-    "Run.seed": Row(1, "batches batches warning"),
+    "Run.seed": Row(1, "batches"),
     "Run.batch_size": Row(16, "batches"),
-    "Run.seq_len": Row(8, "batches batches warning"),
+    "Run.seq_len": Row(8, "batches"),
     "Run.grad_accum_steps": Row(2, "step"),
     "Run.z_loss": Row(1e-4, "step"),
     "Run.balance_loss": Row(0.1, "step", "experts"),
@@ -134,8 +134,8 @@ ROWS = {
     "Data.encoding": Row("cp1252", "batches", "records"),
     "Data.validation": Row("records.jsonl", "batches"),
     "Data.columns": Row(("prompt=completion", "response=prompt"), "batches", "pairs"),
-    "Data.overlong": Row("split", "batches batches warning", "pairs"),
-    "Data.order_version": Row(1, "batches batches warning", "pairs"),
+    "Data.overlong": Row("split", "batches", "pairs"),
+    "Data.order_version": Row(1, "batches batches error", "pairs"),
     "Data.release": Elsewhere("tests/training/test_evaluation_rows.py"),
     "Data.mix": Row(("records.jsonl=0.5",), "batches batches error"),
     "Data.allow_change": Elsewhere("tests/training/test_run_inputs.py"),
@@ -256,3 +256,20 @@ ROWS = {
     "Island.max_mbit": Elsewhere(ISLAND_LOOP),
     "Island.may_differ": Elsewhere(ISLAND_GROUP),
 }
+
+SCHEDULE = "lr clip schedule warmup decay_fraction end_factor".split()
+PERMISSIONS = {
+    **dict.fromkeys(
+        [
+            *(f"Run.{x}" for x in "seed seq_len z_loss balance_loss ema".split()),
+            *("Data.isolate_documents", "Data.overlong"),
+            *(f"AdamW.{x}" for x in "b1 b2 eps weight_decay warmup_from_zero".split()),
+            *(f"{x}.{name}" for x in ("AdamW", "Optax") for name in SCHEDULE),
+            *("Optax.muon_per_layer", "NoLoCo.inner", "Gossip.inner"),
+        ],
+        "allow_change",
+    ),
+    "Data.eval_fraction": "data.allow_change",
+    "Data.validation": "data.allow_change",
+}
+"""The fields whose change a resume refuses, and the field that permits each change."""
