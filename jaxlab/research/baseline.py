@@ -23,7 +23,7 @@ from jaxlab.research.experimentation import (
 from jaxlab.research.experimentation.program_schema import load_program
 from jaxlab.research.patching import outputs, patches, untracked, working_tree
 from jaxlab.research.patching.repository import BASE, Repository
-from jaxlab.research.statistics import analysis, history
+from jaxlab.research.statistics import analysis
 from jaxlab.research.statistics.attempts import Attempt, arm_name, find_incumbent
 from jaxlab.research.storage.journal import open_journal
 from jaxlab.research.storage.workspace import REPOSITORY, Workspace, open_workspace
@@ -53,10 +53,7 @@ def list_text_fields(folder: str | Path, config: str) -> set[str]:
 
 
 def create_study(
-    folder: str | Path,
-    arguments: Json,
-    known_outputs: Sequence[str] = (),
-    out_is_cwd: bool = False,
+    folder: str | Path, arguments: Json, known_outputs: Sequence[str] = ()
 ) -> None:
     """Writes a new study's snapshot and first events, replacing a failed start."""
     if not 0 < arguments["alpha"] < 0.5:
@@ -78,8 +75,6 @@ def create_study(
         }
         if config.suffix == ".toml":  # many programs take the seed 0 for none
             options["first_seed"] = 1
-        if out_is_cwd:
-            options["out_is_cwd"] = True
         options |= continuation.inherit(workspace, options)
         options |= _snapshot_project(workspace, config, known_outputs)
         patterns = options.pop("outputs", None)
@@ -124,16 +119,6 @@ def run_baseline(context: Context) -> Json | None:
     return result and result | {"warnings": warnings}
 
 
-def may_need_out_as_cwd(context: Context, error: ToolError) -> bool:
-    """Returns whether to repeat a failed baseline, starting it in the folder `{out}`.
-
-    `error` is the baseline's failure; see `program_commands.may_need_out_as_cwd`.
-    """
-    plan = history.load_plans(context.workspace).get(1)
-    resolved = plan["resolved"][arm_name(0)] if plan else {}
-    return program_commands.may_need_out_as_cwd(resolved, str(error))
-
-
 def _describe_stray_files(context: Context, since_ns: int) -> Iterator[str]:
     """Yields a warning if files of the user's checkout were written since that time."""
     if "snapshot" not in context.options:
@@ -148,7 +133,7 @@ def _describe_stray_files(context: Context, since_ns: int) -> Iterator[str]:
     written = [
         n for n in written if not n.endswith(outputs.SOURCES + working_tree.NOTES)
     ]
-    data = program_inputs.list_data(config, config.parent)
+    data = program_inputs.list_data(load_program(config), config.parent)
     if strays := sorted(set(written) - snapshots.select_data(written, root, data)):
         yield (
             f"{strays[0]} in your checkout changed while the baseline ran; if the "
@@ -231,7 +216,7 @@ def _snapshot_project(
 
 
 def _describe_inputs(context: Context, plan: StoredPlan) -> Iterator[str]:
-    """Yields warnings about the ignored files that a program's runs lack or share."""
+    """Yields warnings about the ignored files that a program's runs lack."""
     resolved = plan["resolved"][arm_name(0)]
     if not {"program", "snapshot"} <= resolved.keys():
         return
@@ -260,11 +245,6 @@ def _describe_inputs(context: Context, plan: StoredPlan) -> Iterator[str]:
         )
     if absent:
         yield f"runs lack the ignored {', '.join(absent[:8])}; list inputs under `data`"
-    for name in sorted(inputs):
-        if not untracked.is_virtualenv(root / name) and not untracked.can_copy(
-            root / name
-        ):
-            yield f"{name} is linked, being too large to copy; do not write to it"
 
 
 def _inherit_settings(workspace: Workspace, options: Mapping[str, Any]) -> Json:

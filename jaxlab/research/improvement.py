@@ -31,6 +31,7 @@ from jaxlab.research.statistics import (
     alpha_spending,
     analysis,
     history,
+    hypothesis_tests,
     jumps,
     matched_budget,
 )
@@ -55,30 +56,12 @@ SEED_CHECKS = 2, 3, 4
 _MAX_SEEDS = 1000
 """The most seeds of a try or a test."""
 _LOW_ALPHA = 0.001
-_FRESH_SEEDS = range(1000, 2**31)
-"""The seeds of tests: above the small ones that tries use, and within int32. A replay
-draws the same seeds only from the same range."""
 _DEFAULT_HOLDOUT_FRACTION = 0.5
 """The part of a language model's evaluation data that is kept for `confirm`."""
-NO_HOLDOUT = "on fresh seeds, without a holdout"
-"""Names no data, since a program may draw its data from the seed."""
-UNSEEN_DATA = "on fresh seeds and the holdout"
 WAITING = {"waiting": "a user's message is pending; then repeat this call"}
 Json = dict[str, Any]
 Accept = Callable[[StoredPlan], bool]
 """Receives a pilot plan after its runs, and returns whether to record it as a try."""
-
-
-@dataclasses.dataclass(frozen=True)
-class Design:
-    """The seeds and the significance level of a test."""
-
-    looks: tuple[int, ...]
-    """The number of seeds, or `staged.LOOKS`."""
-    alpha: float | None = None
-    """None: half of what the study has left."""
-    seed_key: str = ""
-    """The text from which the seeds are drawn; "": the tries and all earlier runs."""
 
 
 @tool("idempotent", name="open")
@@ -127,11 +110,7 @@ def start_loop(
     is_language_model = (
         defaults["config"].get("type") == "Run" and metric == "eval/loss"
     )
-    if (
-        is_language_model
-        and context.format.has_holdouts
-        and not arms.has_holdout(defaults, metric)
-    ):
+    if is_language_model and not arms.has_holdout(defaults, metric):
         # Tries are selected on the evaluation data, so a test needs data of its own.
         holdout = {arms.HOLDOUT_FRACTION: _DEFAULT_HOLDOUT_FRACTION}
         baseline = Arm(baseline.name, config, holdout | baseline.overrides)
@@ -229,11 +208,7 @@ def run_try(
     if not accept(body):
         return None
     new, old = (_measure(context, body, arm.name) for arm in pair)
-    if (
-        context.format.repeats_failed_runs
-        and base.status == "done"
-        and old["status"] in ("failed", "timeout")
-    ):
+    if base.status == "done" and old["status"] in ("failed", "timeout"):
         raise ToolError(f"{base.arm} did not run: {old['error']}; repeat the call")
     fields = {"n": len(attempts), "parent": base.n, "idea": idea, "settings": settings}
     files = patches.changed_files(
@@ -267,14 +242,6 @@ def confirm(
         alpha: significance level, refunded if the difference is significant; default:
             half of what the study has left.
     """
-    return run_test(context, attempt, against, Design((seeds,), alpha))
-
-
-def run_test(
-    context: Context, attempt: int | None, against: int | None, design: Design
-) -> Json:
-    """Implements `confirm`."""
-    seeds = design.looks[-1]
     goal = read_goal(context)
     attempts = fold_attempts(context.events())
     candidate = select_try(attempts, attempt)
@@ -285,7 +252,7 @@ def run_test(
     if candidate.n == reference.n:
         raise ToolError(f"try {candidate.n} would be tested against itself; try first")
     for side in (candidate, reference):
-        if side.status != "done" and context.format.repeats_failed_runs:
+        if side.status != "done":
             raise ToolError(
                 f"try {side.n} ended as {side.status}; repeat or fix it first"
             )
@@ -297,29 +264,23 @@ def run_test(
     if number:
         number = _renew_test(context, goal, pair, number)
     if not number:
-        number = _register_test(context, goal, pair, design)
+        number = _register_test(context, goal, pair, seeds, alpha)
     if number is None or not _run_plan(context, number):
         return WAITING
     plan = preregistration.read_plan(context.workspace, number)
     verdict = analysis.compute_verdicts(context.workspace, plan)[name]
-    n_seeds = plan["looks"][verdict.look]
-    new, old = (_measure(context, plan, arm.name, n_seeds) for arm in pair)
+    new, old = (_measure(context, plan, arm.name) for arm in pair)
     # Without its failed runs, a candidate is a biased sample.
     is_gain = verdict.found == goal["direction"] and new["status"] == "done"
     is_gain = is_gain and not _needs_retry(context, plan)
     test = {"plan": number, "attempt": candidate.n, "against": reference.n}
     test |= {"found": verdict.found, "confirmed": is_gain}
-    details = {}
-    if context.format.has_holdouts:
-        test["data"] = UNSEEN_DATA if "holdout" in plan else NO_HOLDOUT
-        if not history.passes_seed(plan):
-            test["data"] = test["data"].replace("fresh seeds", "repeated runs")
-        test["holdout_uses"] = preregistration.count_holdout_uses(context)
-        details = _describe_budget(context, number)
-        details["warnings"] = list(_iter_caveats(context, plan))
-        details["rows"] = analysis.count_rows(context.workspace, plan)
-        if groups := analysis.count_groups(context.workspace, plan):
-            details["groups"] = groups
+    test["data"] = history.describe_data(plan)
+    test["holdout_uses"] = preregistration.count_holdout_uses(context)
+    details = _describe_budget(context, number)
+    details["rows"] = analysis.count_rows(context.workspace, plan)
+    if groups := analysis.count_groups(context.workspace, plan):
+        details["groups"] = groups
     warnings = jumps.list_warnings(attempts, candidate.n)
     tried = preregistration.read_plan(context.workspace, candidate.plan)
     if changes := runtime.compare_plans(tried, plan):
@@ -327,8 +288,7 @@ def run_test(
             f"{runtime.format_changes(changes)} changed since try {candidate.n}; both "
             "tries of this test ran after that"
         )
-    if warnings:
-        details["warnings"] = [*warnings, *details.get("warnings", [])]
+    details["warnings"] = [*warnings, *_iter_caveats(context, plan)]
     if test not in _tests(context):
         context.record("confirm", **test)
     return test | {
@@ -337,7 +297,7 @@ def run_test(
         "p": analysis.round_metric(verdict.p),
         "alpha": plan["alpha"],
         "alpha_left": analysis.round_metric(preregistration.remaining_alpha(context)),
-        "seeds": plan["seeds"][:n_seeds],
+        "seeds": plan["seeds"],
         "candidate": new,
         "reference": old,
         **details,
@@ -476,28 +436,20 @@ def _run_pilot(
 
 
 def _needs_retry(context: Context, plan: StoredPlan) -> bool:
-    """Returns whether a plan has failed runs that should be started again.
-
-    It is always False in a study of the built-in agents whose format lacks
-    `repeats_failed_runs`, so that such a study replays as it was recorded.
-    """
-    is_allowed = context.format.repeats_failed_runs or "led_by" in context.options
-    return is_allowed and bool(runner.failed_runs(context.workspace, plan))
+    """Returns whether a plan has failed runs that should be started again."""
+    return bool(runner.failed_runs(context.workspace, plan))
 
 
 def _run_plan(context: Context, number: int) -> bool:
     """Runs a plan, including runs that failed before; returns False if it paused."""
     plan = preregistration.read_plan(context.workspace, number)
-    if _needs_retry(context, plan):
-        runs = runner.failed_runs(context.workspace, plan)
-        runner.archive_failures(context.workspace, runs)
-    outcome = runner.execute_plan(context, number).value
-    analysis.check_units(context.workspace, plan)
-    return "waiting" not in outcome
+    failed = runner.failed_runs(context.workspace, plan)
+    runner.archive_failures(context.workspace, failed)
+    return "waiting" not in runner.execute_plan(context, number).value
 
 
 def _register_test(
-    context: Context, goal: Json, pair: Sequence[Arm], design: Design
+    context: Context, goal: Json, pair: Sequence[Arm], n_seeds: int, alpha: float | None
 ) -> int | None:
     """Preregisters a test of a pair of arms on fresh seeds; returns the plan's number.
 
@@ -505,20 +457,16 @@ def _register_test(
     metric depends on the seed. The result is None if those runs were paused.
     """
     metric = goal["metric"]
-    resolved = (
-        arms.resolve_arm(pair[1], context)
-        if context.format.has_holdouts
-        else {"config": {}}
-    )
+    resolved = arms.resolve_arm(pair[1], context)
     has_holdout = arms.has_holdout(resolved, metric)
     has_rows = arms.has_rows(resolved, metric, has_holdout)
     # Without rows, the seeds are the test's only source of variance.
     if not has_rows and not _check_seeds_matter(context, goal, pair):
         return None
     holdout = preregistration.count_holdout_uses(context) + 1 if has_holdout else None
-    seeds = _draw_seeds(context, pair, design)
-    plan = _plan_test(context, goal, pair, seeds, design.looks, holdout)
-    plan = dataclasses.replace(plan, alpha=design.alpha)
+    seeds = _draw_seeds(context, pair, n_seeds)
+    plan = _plan_test(context, goal, pair, seeds, holdout)
+    plan = dataclasses.replace(plan, alpha=alpha)
     return preregistration.register(context, plan).value["plan"]
 
 
@@ -527,7 +475,6 @@ def _plan_test(
     goal: Json,
     pair: Sequence[Arm],
     seeds: Sequence[int],
-    looks: Sequence[int],
     holdout: int | None,
 ) -> Plan:
     new, old = (arm.name for arm in pair)
@@ -535,9 +482,8 @@ def _plan_test(
         *(_question(context), goal["metric"], goal["direction"], tuple(pair)),
         comparisons=(Comparison(f"{new}_vs_{old}", {new: 1.0, old: -1.0}),),
         seeds=tuple(seeds),
-        looks=tuple(looks),
+        looks=(len(seeds),),
         holdout=holdout,
-        staged=True if len(looks) > 1 else None,
     )
 
 
@@ -559,8 +505,7 @@ def _renew_test(
         return None
     # It has no result yet, so it starts over with the same seeds and the same alpha.
     why = f"{runtime.format_changes(changes)} changed during the test"
-    looks = old["looks"] if old.get("staged") else old["looks"][-1:]
-    plan = _plan_test(context, goal, pair, old["seeds"], looks, old.get("holdout"))
+    plan = _plan_test(context, goal, pair, old["seeds"], old.get("holdout"))
     plan = dataclasses.replace(
         plan, alpha=old["alpha"], min_effect=old["min_effect"], amends=n, why=why
     )
@@ -569,45 +514,34 @@ def _renew_test(
 
 def _iter_caveats(context: Context, plan: StoredPlan) -> Iterator[str]:
     """Yields the limits of a test's result."""
-    if "holdout" not in plan:
-        yield "without a holdout, a gain may only fit the data that selected the tries"
-    elif plan["holdout"] > 1:
+    yield from analysis.list_caveats(context.workspace, plan)
+    if plan.get("holdout", 0) > 1:
         yield "alpha holds only if earlier holdout results did not guide this try"
     if plan["alpha"] < _LOW_ALPHA:
         renewal = alpha_spending.describe_renewal(context.workspace, plan)
         yield f"at alpha {plan['alpha']:g}, only a large gain shows. {renewal}"
     if _needs_retry(context, plan):
         yield "runs failed, so nothing is confirmed; repeat the call to run them again"
-    elif not plan.get("rows"):
-        yield "without `rows`, the interval omits the sampling error of the data"
-    elif not analysis.count_rows(context.workspace, plan):
+    elif plan.get("rows") and not analysis.count_rows(context.workspace, plan):
         yield "the runs scored different rows, so nothing was tested"
-    yield from analysis.list_row_caveats(context.workspace, plan)
     if inputs := _list_changed_inputs(context, plan, plan["arms"][0]["name"]):
         yield f"{', '.join(inputs[:5])} changed after this test began"
     if arms.is_led_by_user(context.options):
         if changes := runtime.list_changes(context, plan):
             yield f"{runtime.format_changes(changes)} changed after this test began"
-    for arm, values in analysis.metric_by_arm(context.workspace, plan).items():
-        if analysis.ignores_seed(values):
-            yield f"{arm} has the same score with every seed"
 
 
 def _describe_budget(context: Context, number: int) -> Json:
     plan = preregistration.read_plan(context.workspace, number)
-    changes = context.format.measures_budgets and history.budget_changes(
-        context.workspace, plan
-    )
+    changes = history.budget_changes(context.workspace, plan)
     return {"budget_change": changes} if changes else {}
 
 
-def _measure(
-    context: Context, plan: StoredPlan, arm: str, n_seeds: int | None = None
-) -> Json:
-    """Returns an arm's status, mean metric, values and times, on the first seeds."""
+def _measure(context: Context, plan: StoredPlan, arm: str) -> Json:
+    """Returns an arm's status, mean metric, values and times."""
     workspace = context.workspace
-    runs = plan["runs"][arm][:n_seeds]
-    values = analysis.metric_by_arm(workspace, plan)[arm][:n_seeds]
+    runs = plan["runs"][arm]
+    values = analysis.metric_by_arm(workspace, plan)[arm]
     rows = []
     results = []
     for run in runs:
@@ -651,8 +585,7 @@ def _record_try(
 
 def commit_agents_tries(context: Context) -> None:
     """Updates the repository of the built-in agents; the verbs update their own."""
-    options = context.options
-    if context.format.commits_tries and not {"recorded", "led_by"} & options.keys():
+    if not {"recorded", "led_by"} & context.options.keys():
         try:
             update_repository(context)
         except ToolError as error:  # agents can vary settings without git
@@ -678,8 +611,7 @@ def _describe_jump(context: Context, old: float | None, new: float) -> str:
     `new` is the try's score, and `old` the score that it is compared with. See
     `statistics.jumps`.
     """
-    is_flagged = context.format.flags_jumps or arms.is_led_by_user(context.options)
-    if old is None or not is_flagged:
+    if old is None:
         return ""
     gains = jumps.list_gains(context.workspace, fold_attempts(context.events()))
     return jumps.describe_jump(read_goal(context)["metric"], old, new, gains)
@@ -811,10 +743,9 @@ def _find_test(context: Context, name: str, seeds: int) -> int | None:
     finished = {test["plan"] for test in _tests(context)}
     numbers = preregistration.registration_events(events)
     candidates = numbers.keys() - {attempt.plan for attempt in fold_attempts(events)}
-    if runtime.is_tracked(context):  # a test in a new environment replaces the old one
-        amended = {event.data.get("amends") for event in numbers.values()}
-        candidates = sorted(candidates - amended, reverse=True)
-    for n in candidates:
+    # A test in a new environment has replaced the old one.
+    amended = {event.data.get("amends") for event in numbers.values()}
+    for n in sorted(candidates - amended, reverse=True):
         plan = preregistration.read_plan(context.workspace, n)
         is_repeat = (n == max(numbers) or _needs_retry(context, plan)) and len(
             plan["seeds"]
@@ -833,7 +764,7 @@ def _find_test(context: Context, name: str, seeds: int) -> int | None:
     return None
 
 
-def _draw_seeds(context: Context, pair: Sequence[Arm], design: Design) -> list[int]:
+def _draw_seeds(context: Context, pair: Sequence[Arm], count: int) -> list[int]:
     """Returns seeds that depend on the change under test and on all earlier runs.
 
     A change therefore cannot be tuned to them, yet a replay draws the same ones.
@@ -841,5 +772,5 @@ def _draw_seeds(context: Context, pair: Sequence[Arm], design: Design) -> list[i
     ended = {e.data["run"] for e in context.events() if e.kind == "run_end"}
     ended |= {run["id"] for run in context.options.get("taken_over", ())}
     overrides = [arm.overrides for arm in pair]
-    key = design.seed_key or canonical_json([overrides, sorted(ended)])
-    return random.Random(key).sample(_FRESH_SEEDS, design.looks[-1])
+    key = canonical_json([overrides, sorted(ended)])
+    return random.Random(key).sample(hypothesis_tests.FRESH_SEEDS, count)

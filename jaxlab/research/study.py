@@ -1,5 +1,6 @@
 """The Python API for studies, which mirrors the `jaxlab research` subcommands."""
 
+import collections
 import dataclasses
 import os
 import time
@@ -11,7 +12,7 @@ from jaxlab.config_json import from_stored_dict, to_stored_dict
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.redaction import redact_tree, restore_tree
 from jaxlab.research import config_names, continuation, study_format
-from jaxlab.research.experimentation import arms, snapshots
+from jaxlab.research.experimentation import arms, dotenv_files, snapshots
 from jaxlab.research.ideation.cost_estimate import MIN_SEEDS
 from jaxlab.research.llm import agent_models
 from jaxlab.research.llm.client import (
@@ -39,6 +40,10 @@ from jaxlab.system.package import shipped_configs
 
 logger = logs.get_logger(__name__)
 T = TypeVar("T", ModelOptions, Settings, Budget)
+_SUCCESSOR = "-continued"
+"""The suffix of the folder in which an earlier release's study continues."""
+_OWN_OPTIONS = study_format.OPTION, config_names.OPTION, "recorded", "reviewed"
+"""The options that describe a study itself, and not what the user asked of it."""
 
 
 def run(
@@ -114,8 +119,8 @@ def run(
         configs = [*all_options.get("configs", ()), *named_configs]
         all_options["configs"] = list(dict.fromkeys(configs))
     parts = configure_registry(parts or _load_installed(all_options), all_options)
-    models = _assign_models(model, parts, all_options, settings)
-    ws = open_workspace(workspace, create=True, secrets=_secrets(model))
+    models = _assign_models(model, parts, settings)
+    ws = open_workspace(workspace, create=True, secrets=_secrets(model, all_options))
     with logs.forward_to(log_fn):
         if "recorded" in all_options:
             all_options |= continuation.inherit_recorded(ws, all_options)
@@ -162,6 +167,7 @@ def resume(
 
     A finished study continues if a message is waiting. `model` and `settings` replace
     the stored ones, for example to raise the budget. The other arguments are `run`'s.
+    A study of release 0.7 or earlier continues in a new one; see `locate_successor`.
 
     Raises:
         UserError: there is no study, its journal was edited, or another process is
@@ -174,16 +180,49 @@ def resume(
         >>> research.resume("ws").status  # the stored budget still applies
         'budget'
     """
-    ws = open_workspace(workspace)
-    options = fold_events(read_journal(ws.root / "journal.jsonl")).options
+    ws = open_workspace(locate_successor(workspace))
+    study = fold_events(read_journal(ws.root / "journal.jsonl"))
+    options = study.options
     _require_agents(options, workspace)
     model = model or options_from_json(ModelOptions, read_model_options(options))
     settings = settings or options_from_json(Settings, options["settings"])
+    if study.format != study_format.LATEST:
+        messages = interventions.unread_messages(ws)
+        if study.finished and study.finished["code"] == 0 and not messages:
+            return StudyOutcome(0, study.finished["status"], study.finished["why"])
+        successor = open_workspace(f"{ws.root}{_SUCCESSOR}", create=True)
+        for message in messages:
+            successor.write_json(f"inbox/new/{message.id}.json", message)
+        with logs.forward_to(log_fn):
+            logger.info(f"an earlier release's study continues in {successor.root}")
+        options = {k: v for k, v in options.items() if k not in _OWN_OPTIONS}
+        return run(
+            study.question,
+            successor.root,
+            model=model,
+            settings=settings,
+            options=options,
+            past=(str(ws.root),),
+            parts=parts,
+            gates=gates,
+            log_fn=log_fn,
+        )
     check_options(model)
     parts = configure_registry(parts or _load_installed(options), options)
-    models = _assign_models(model, parts, options, settings)
-    ws = dataclasses.replace(ws, secrets=_secrets(model))
+    models = _assign_models(model, parts, settings)
+    ws = dataclasses.replace(ws, secrets=_secrets(model, options))
     return _drive(ws, "", options, models, settings, parts, gates, log_fn, fsync)
+
+
+def locate_successor(workspace: str | Path) -> Path:
+    """Returns the folder in which `resume` has continued a study, or else its own."""
+    ws = open_workspace(workspace)
+    successor = Path(f"{ws.root}{_SUCCESSOR}")
+    if ws.format != study_format.LATEST and (successor / "journal.jsonl").exists():
+        past = read_journal(successor / "journal.jsonl")[0].data["options"]["past"]
+        if str(ws.root) in [study["study"] for study in past]:
+            return successor
+    return normalize_path(workspace)
 
 
 def replay(
@@ -207,14 +246,17 @@ def replay(
     """
     study = fold_events(read_journal(normalize_path(recorded) / "journal.jsonl"))
     _require_agents(study.options, recorded)
+    if study.format != study_format.LATEST:
+        raise UserError(
+            f"{recorded} ran by an earlier release's rules; replay it with jaxlab "
+            f"{study_format.REPLAYING_RELEASE}, or check it with `verify`"
+        )
     model = options_from_json(ModelOptions, read_model_options(study.options))
     mode = "order" if order else "strict"
     model = dataclasses.replace(model, model=f"replay:{recorded}", replay=mode)
     derived = "ask", "settings", "past", "taken_over", "model", "reviewed"
     options = {k: v for k, v in study.options.items() if k not in derived}
     settings = options_from_json(Settings, study.options["settings"])
-    options[config_names.OPTION] = list(config_names.listed_configs(study.options))
-    options[study_format.OPTION] = study.format.version
     options["recorded"] = str(normalize_path(recorded).resolve())
     return run(
         study.question,
@@ -269,13 +311,9 @@ def status(workspace: str | Path, lines: int = 12) -> dict[str, Any]:
     active = study.active()
     usage = study.usage
     has_agents = study.options.get("led_by") != "verbs"
-    counts: dict[str, int] = {}
-    for state in study.runs.values():
-        if state == "running" and not is_running and not has_agents:
-            state = "unfinished"  # its verb was killed, and continues when repeated
-        counts[state] = counts.get(state, 0) + 1
+    counts = collections.Counter(read_run_states(ws, study, is_running).values())
     if has_agents:
-        wall = study.wall(time.time()) if is_running else usage.wall
+        wall = study.wall(time.time()) if is_running and events else usage.wall
         logged = events[-8 * lines :]
     else:
         # The time between two verbs is not the study's.
@@ -289,7 +327,7 @@ def status(workspace: str | Path, lines: int = 12) -> dict[str, Any]:
         "active": active and {"agent": active.agent, "task": active.task},
         "events": len(events),
         "age": time.time() - events[-1].t if events else None,
-        "runs": counts,
+        "runs": dict(counts),
         "plan": study.plan,
         "findings": {g: f for g, f in study.findings.items() if f},
         "waits_for": [study.awaited] if study.awaited else [],
@@ -309,6 +347,17 @@ def status(workspace: str | Path, lines: int = 12) -> dict[str, Any]:
         },
         "last": [line for e in logged if (line := format_event(e))][-lines:],
     }
+
+
+def read_run_states(ws: Workspace, study: Study, is_running: bool) -> dict[str, str]:
+    """Returns each run's status, also if a paused or dead driver has not noted it."""
+    states = dict(study.runs)
+    for run in (run for run, state in study.runs.items() if state == "running"):
+        if ws.exists(path := f"runs/{run}/result.json"):
+            states[run] = ws.read_json(path)["status"]
+        elif not is_running:
+            states[run] = "unfinished"  # it continues when the command is repeated
+    return states
 
 
 def _name_state(study: Study, is_running: bool, has_agents: bool) -> str:
@@ -339,10 +388,7 @@ def format_event(event: Event) -> str | None:
         case "agent_end":
             return f"{event.agent} {data['status']}: {data['summary'][:100]}"
         case "tool_end":
-            result = data["result"]
-            parsed = isinstance(result, dict) and result.get("read_as")
-            suffix = f", interpreted as: {parsed}" if parsed else ""
-            return f"{event.agent}: {data['tool']} {data['status']}{suffix}"
+            return f"{event.agent}: {data['tool']} {data['status']}"
         case "human":
             text = " ".join((data["command"], data["target"], data["text"])).strip()
             return f"{data.get('sender') or 'user'}: {text}"
@@ -411,14 +457,10 @@ def options_from_json(cls: type[T], row: Mapping[str, Any]) -> T:
 
 
 def _assign_models(
-    model: ModelOptions,
-    registry: Registry,
-    options: Mapping[str, Any],
-    settings: Settings,
+    model: ModelOptions, registry: Registry, settings: Settings
 ) -> dict[str, ModelOptions]:
     """Returns each agent's model, or raises `ConfigError` if one is unusable."""
-    version = study_format.read_format(options)
-    models = agent_models.assign_models(model, registry.agents, version)
+    models = agent_models.assign_models(model, registry.agents)
     agent_models.check_models(model, models, settings.budget.usd)
     return models
 
@@ -486,7 +528,10 @@ def _recorded_model_name(model: ModelOptions) -> str:
     ).options["model"]
 
 
-def _secrets(model: ModelOptions) -> tuple[str, ...]:
+def _secrets(model: ModelOptions, options: Mapping[str, Any]) -> tuple[str, ...]:
     names = [model.key_env, *(own.get("key_env", "") for own in model.agents.values())]
     keys = [os.environ.get(name, "") for name in names]
-    return tuple({*find_secrets(os.environ), *(key for key in keys if len(key) >= 8)})
+    configs = [*options.get("configs", ())]
+    configs += [x for study in options["past"] for x in study.get("configs", ())]
+    secrets = {*find_secrets(os.environ), *dotenv_files.list_secrets(configs)}
+    return tuple(secrets | {key for key in keys if len(key) >= 8})

@@ -131,7 +131,7 @@ def _prepare_undo(context: Context, numbers: Sequence[int]) -> Undo:
         if names := edits.list_other_work(attempt):
             undo.warnings.append(
                 f"try {attempt.n} also ran changes of {', '.join(names[:5])} that are "
-                "committed, untracked or read by no run. They stay, and later tries "
+                "committed, untracked or opened by no run. They stay, and later tries "
                 "run them too; if one belongs to this idea, undo it with "
                 f"`{edits.format_manual_undo(attempt)}`"
             )

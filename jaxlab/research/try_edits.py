@@ -1,11 +1,12 @@
 """Separates a try's edit from the user's other work, and applies or undoes it alone.
 
 A try runs the whole working tree, so that it scores as it would by hand. Its edit is
-the uncommitted changes of the tracked files that its runs or its parent's have read.
+the uncommitted changes of the tracked files that its runs or its parent's have opened.
 Commits are the user's, unless the try consists of nothing else.
 """
 
 import functools
+import itertools
 import os
 import shlex
 import subprocess
@@ -86,7 +87,7 @@ class Edits:
         before = dict(edit.before)
         for sibling in (a for a in self._attempts if a.parent == parent.n):
             for name, entry in self.read(sibling).select(before).before.items():
-                if self._merger.has_text(entry, edit.before[name], edit.after[name]):
+                if self._merger.has_edit(edit.after[name], edit.before[name], entry):
                     before[name] = entry
         return before
 
@@ -95,7 +96,6 @@ class Edits:
 
         That is HEAD with the edits of `parent` and its ancestors, and of no other try.
         """
-        merger = self._merger
         head = self._read_commit("HEAD", edit.before)
         names = [name for name in head if head[name]]
         # The baseline has the changes that were uncommitted when the study was opened.
@@ -105,12 +105,8 @@ class Edits:
         undone = [self.read(a).reverse() for a in self._list_others(parent)]
         steps = [part for x in (*undone, opened) for part in x.select(names).split()]
         steps += self._list_steps_to(parent, names)
-        merge = merger.apply_edits(head, steps, edit.before)
-        before = dict(edit.before)
-        for name in names:
-            versions = edit.after[name], merge.files[name]
-            inherited = merger.find_intact(*versions, edit.before[name])
-            before[name] = merger.omit_hunks(*versions, inherited)
+        merge = self._merger.apply_edits({name: head[name] for name in names}, steps)
+        before = edit.before | merge.files
         # If the commits cannot be separated from the tries, the file is the user's.
         return before | {name: edit.after[name] for name in merge.conflicts}
 
@@ -169,18 +165,15 @@ class Edits:
         committed and the try changed no setting, the commit is the try's whole idea,
         and the edit is returned as it is. `head` is the last commit before the try.
         """
-        merger = self._merger
         edited = {name: edit.after[name] for name in edit.list_files()}
         committed = self._read_commit("HEAD", edited)
         if committed == edited and not attempt.settings:
             return edit
-        before = dict(edit.before)
-        for name in edited:
-            versions = edit.after[name], edit.before[name]
-            hunks = merger.find_intact(*versions, committed[name])
-            hunks -= merger.find_intact(*versions, head.get(name, ""))
-            before[name] = merger.omit_hunks(*versions, hunks)
-        return Edit(before, edit.after)
+        before, after = (dict(side) for side in edit)
+        for side, name in itertools.product((before, after), edited):
+            commits = head.get(name, ""), committed[name]
+            side[name], _ = self._merger.merge(side[name], *commits)
+        return Edit(before, after)
 
     def _omit_untracked(self, edit: Edit) -> Edit:
         """Returns an edit without the new files that the user's git does not track.
@@ -261,7 +254,7 @@ class Edits:
             is_fixed = attempt.status == "failed" and attempt.patch != patch
             if files & set(attempt.files) and not is_fixed:
                 old, new = map(repository.write_tree, self.read(attempt))
-                edit = working_tree.compare_lines(repository, old, new)
+                edit = working_tree.compare_lines(repository.git, old, new)
                 if edit and ({x for x in edit if x[1][0] == "+"} or edit) <= lines:
                     return attempt
         return None
@@ -270,7 +263,8 @@ class Edits:
         """Returns the `Undo` that takes some tries' edits out of the working tree.
 
         The user's other work stays. A file in which that work overlaps the edits is
-        left as it is, with a warning.
+        left as it is, with a warning. If the edits cannot be told from that work, there
+        is only a warning.
 
         Args:
             undone: the tries, in the order in which they ran.
@@ -284,7 +278,7 @@ class Edits:
         edits += [self.read(attempt) for attempt in reversed(added)]
         steps = [part for edit in edits for part in edit.split()]
         current = self._read_working_tree(steps)
-        merge = self._merger.apply_edits(current, steps, self._read_code(target.patch))
+        merge = self._merger.apply_edits(current, steps)
         skipped = sorted({*merge.conflicts, *merge.overlaps})
         warnings = [
             f"your later edits of {name} overlap those of try {source.n}, so undo that "
@@ -300,6 +294,13 @@ class Edits:
         command = working_tree.write_restore_patch(
             self._repository, self.root, before, after, label
         )
+        if not all(map(self._is_known, undone)):
+            warning = (
+                f"the changes of {', '.join(names)} stay, since they may be your other "
+                f"work: it is unknown which files the runs of try {source.n} needed. "
+                f"`{command}` undoes them; append --exclude=FILE to keep one"
+            )
+            return Undo("", "", [*warnings, warning])
         if len(names) > 1 or source.settings:
             warnings.append(
                 f"`restore` undoes the changes of {', '.join(names)}; to keep one, "
@@ -335,8 +336,7 @@ class Edits:
             for step in steps
         ]
         current = self._read_working_tree(steps)
-        goal = self._read_code(winner.patch)
-        merge = self._merger.apply_edits(current, steps, goal)
+        merge = self._merger.apply_edits(current, steps)
         if merge.conflicts:
             stash = ["git", "-C", str(self.root), "stash", "-u", "--", *merge.conflicts]
             raise ToolError(
@@ -354,11 +354,8 @@ class Edits:
             f"your own edits of {name} overlap a try's, so those lines were left alone"
             for name in merge.overlaps
         ]
-        if doubtful and (command := self.prepare_undo(doubtful[::-1], winner).command):
-            warnings.append(
-                "the working tree has changes that another try ran. They stay, since "
-                f"they may be your other work; `{command}` undoes them"
-            )
+        if doubtful:
+            warnings += self.prepare_undo(doubtful[::-1], winner).warnings
         return Delivery(_list_changes(current, merge.files), undo, warnings)
 
     def _list_others(self, target: Attempt) -> list[Attempt]:

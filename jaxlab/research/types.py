@@ -169,8 +169,6 @@ class Plan:
     """Reason for the amendment."""
     holdout: int | None = None
     """For a test on the holdout, the number of this use of it, counted from 1."""
-    staged: bool | None = None
-    """Whether its looks follow `statistics.staged`, and not O'Brien-Fleming's rule."""
 
 
 @dataclasses.dataclass(frozen=True)

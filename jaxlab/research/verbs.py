@@ -7,13 +7,10 @@ built-in agents would, and returns JSON.
 
 import contextlib
 import contextvars
-import dataclasses
-import inspect
 import json
 import os
 import re
 import shlex
-import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -27,28 +24,13 @@ from jaxlab.research import (
     tree_tries,
     winner,
 )
-from jaxlab.research.comparison import (
-    clones,
-    merge,
-    records,
-    requests,
-    results,
-    summary,
-)
-from jaxlab.research.experimentation import arms, environment, runner
-from jaxlab.research.experimentation.program_schema import load_program
+from jaxlab.research.comparison import judge
+from jaxlab.research.experimentation import arms, dotenv_files, environment, runner
 from jaxlab.research.llm.client import find_secrets
-from jaxlab.research.patching import outputs, working_tree
-from jaxlab.research.patching.repository import Repository
-from jaxlab.research.statistics import alpha_spending, staged
+from jaxlab.research.patching import outputs
+from jaxlab.research.statistics import staged
 from jaxlab.research.statistics.attempts import fold_attempts
-from jaxlab.research.storage.journal import (
-    Event,
-    Journal,
-    hash_json,
-    open_journal,
-    read_journal,
-)
+from jaxlab.research.storage.journal import Event, open_journal, read_journal
 from jaxlab.research.storage.state import fold_events
 from jaxlab.research.storage.workspace import (
     REPOSITORY,
@@ -139,22 +121,16 @@ def open(
         _create_study(workspace, stored)  # it failed, and the project may be fixed now
     while True:
         with _open_context(workspace) as context:
-            out_is_cwd = context.options.get("out_is_cwd", False)
             try:
                 if not has_baseline:
                     _commit_tries(context)
                 result = baseline.run_baseline(context)
             except ToolError as error:
-                if has_baseline or not baseline.may_need_out_as_cwd(context, error):
-                    message = f"{error}; fix this and repeat the command"
-                    raise UserError(message) from None
-                logger.info(f"{error}; running it again, in the folder {{out}}")
-                out_is_cwd = True
-                result = None
+                raise UserError(f"{error}; fix this and repeat the command") from None
             if result is not None:
                 return result | _describe_study(context)
             known_outputs = outputs.list_patterns(context.events())
-        _create_study(workspace, stored or arguments, known_outputs, out_is_cwd)
+        _create_study(workspace, stored or arguments, known_outputs)
 
 
 def try_(
@@ -338,12 +314,11 @@ def compare(
 ) -> dict[str, Any]:
     """Tests what merging one git commit into another would do, on fresh seeds.
 
-    It only reads your checkout, and scores on the holdout, whose comparisons share an
-    alpha. A repeated call resumes, or returns the same verdict if nothing that a run
-    can see has changed.
+    It only reads your checkout, runs both trees as they are, and scores them on the
+    holdout. Repeating an interrupted call resumes it.
 
     Args:
-        base: the reference, such as main. Its TOML file and scorer measure both.
+        base: the reference, such as main. Its scorer and holdout measure both.
         head: the commit to merge into it.
         config: the program's TOML file; default: the one in the working directory.
         seeds: an exact number of fresh seeds, each of which runs both; default: 6, and
@@ -351,30 +326,18 @@ def compare(
         workspace: the comparisons' directory; default: jaxlab-compare in `.git`.
         parallel: concurrent runs; default: one for each GPU, or half the cores.
         pass_env: names of secret environment variables that runs may receive.
-        require: what makes `ok` true and the exit code 0; better: a confirmed gain;
-            not-worse: anything but a confirmed loss or a divergence of HEAD.
+        require: what makes `ok` true and the exit code 0; better: a confirmed gain,
+            whose test spends the holdout's alpha; not-worse: anything but a confirmed
+            loss or a divergence of HEAD.
     """
     if require not in ("better", "not-worse"):
         raise ConfigError(f"require is {require!r}, but must be better or not-worse")
     looks: list[int] = [*staged.LOOKS] if seeds is None else [seeds]
     options = {"parallel": parallel, "pass_env": pass_env}
-    with _translate_errors(), contextlib.ExitStack() as stack:
+    request = judge.Request(base, head, looks, require, options)
+    with _translate_errors():
         improvement.check_test_seeds(looks[-1])
-        file = clones.find_config(config)
-        root = Path(merge.run_git(file.parent, "rev-parse", "--show-toplevel"))
-        commits = [clones.resolve_commit(root, ref) for ref in (base, head)]
-        if commits[0] == commits[1]:
-            raise ConfigError(f"{base} and {head} are one commit; commit your change")
-        git = root / merge.run_git(root, "rev-parse", "--git-common-dir")
-        folder = normalize_path(workspace or git / "jaxlab-compare").resolve()
-        if not folder.exists():
-            folder.mkdir(parents=True)
-            hide_from_git(folder)
-        journal = stack.enter_context(open_journal(folder / "comparisons.jsonl"))
-        clone = stack.enter_context(
-            clones.open_clone(root, file, commits[0], commits[1], folder / "clone")
-        )
-        return _judge_merge(journal, clone, looks, options, require)
+        return judge.compare(request, config, workspace, CANCELLATION_CHECK.get())
 
 
 VERBS: dict[str, Callable[..., dict[str, Any]]]
@@ -383,173 +346,11 @@ VERBS |= {"apply": apply, "facts": facts, "paper": paper, "verify": verify}
 VERBS |= {"compare": compare}
 
 
-class _BaseError(UserError):
-    """BASE does not run."""
-
-
-def _judge_merge(
-    journal: Journal,
-    clone: clones.Clone,
-    looks: list[int],
-    options: dict[str, Any],
-    require: str,
-) -> dict[str, Any]:
-    """Returns the result of `compare`, for which it runs a test only if it must."""
-    folder = journal.path.parent
-    metric = load_program(clone.root / clone.config).metric
-    holdout = _name_holdout(clone)
-    with _open_probe(folder, clone, options) as probe:
-        inspection = requests.inspect_trees(probe, clone, looks)
-        request = inspection.request
-        result, warnings = records.find_verdict(journal, inspection, clone.trees)
-        if not request.has_change:
-            result = results.describe_no_test(summary.NO_DIFFERENCE, metric)
-        elif result is not None:
-            logger.info("this change was compared before, with this result")
-        else:
-            try:
-                result = _run_comparison(journal, clone, request, options)
-            except _BaseError as error:
-                # A branch that repairs its base, or adds the program, is no worse.
-                if require == "better" or not _can_run_head(folder, clone, options):
-                    raise
-                result = results.describe_no_test(summary.BASE_FAILED, metric)
-                warnings.append(str(error))
-            else:
-                stored = dataclasses.asdict(requests.update_shared(probe, request))
-                journal.append("external", "verdict", request=stored, result=result)
-    current: dict[str, Any] = {"alpha_left": _find_alpha(journal, holdout)}
-    result = current | result
-    result["warnings"] = [*warnings, *result["warnings"]]
-    return results.complete(result, clone.trees, inspection.left_out, require)
-
-
-def _can_run_head(folder: Path, clone: clones.Clone, options: dict[str, Any]) -> bool:
-    """Returns whether the merge runs, as the baseline of a temporary study."""
-    logger.info("BASE does not run, so HEAD is checked alone")
-    config = clone.root / clone.config
-    clone.check_out_merge(load_program(config))
-    with tempfile.TemporaryDirectory(dir=folder) as study:
-        try:
-            open(study, str(config), **options)
-        except UserError as error:
-            logger.info(f"HEAD does not run either: {error}")
-            return False
-    return True
-
-
-@contextlib.contextmanager
-def _open_probe(
-    folder: Path, clone: clones.Clone, options: dict[str, Any]
-) -> Iterator[Context]:
-    """Yields a temporary study of BASE that starts no run, but shows what one gets."""
-    parameters = inspect.signature(open).parameters
-    arguments = {name: parameter.default for name, parameter in parameters.items()}
-    del arguments["workspace"]
-    arguments |= options | {"config": str(clone.root / clone.config)}
-    with tempfile.TemporaryDirectory(dir=folder) as study:
-        _create_study(study, arguments)
-        with _open_context(study) as context:
-            yield context
-
-
-def _name_holdout(clone: clones.Clone) -> records.Holdout:
-    program = load_program(clone.root / clone.config)
-    return [str(clone.config.parent), program.holdout]
-
-
-def _find_alpha(journal: Journal, holdout: records.Holdout) -> float:
-    """Returns the alpha that earlier comparisons on a holdout have left."""
-    _, command = holdout
-    earlier = records.list_studies(journal, holdout)
-    if not earlier or not command:
-        return alpha_spending.total_alpha({})
-    return open(records.locate_study(journal, earlier[-1]["name"]))["alpha_left"]
-
-
-def _open_comparison(
-    journal: Journal,
-    clone: clones.Clone,
-    request: requests.Request,
-    options: dict[str, Any],
-) -> dict[str, Any]:
-    """Opens the study whose baseline is BASE, and returns its event in the journal.
-
-    A new study inherits the remaining alpha of the latest study on the same holdout.
-    So only the latest study can be resumed.
-    """
-    holdout = _name_holdout(clone)
-    earlier = records.list_studies(journal, holdout)
-    if earlier and records.can_resume(journal, earlier[-1], request):
-        return earlier[-1]
-    options = options | {"alpha": _find_alpha(journal, holdout)}
-    if options["alpha"] <= alpha_spending.MIN_ALPHA:
-        remedy = f"{alpha_spending.NEW_HOLDOUT}, and commit that to BASE"
-        raise UserError(f"earlier comparisons have left no alpha. {remedy}")
-    stored = dataclasses.asdict(request)
-    number = len(records.list_studies(journal)) + 1
-    name = f"{number}-{hash_json([stored, options])[:8]}"
-    study = records.locate_study(journal, name)
-    try:
-        warnings = open(study, str(clone.root / clone.config), **options)["warnings"]
-    except UserError as error:
-        message = f"BASE does not run: {error}"
-        if names := clone.list_withheld():
-            message += (
-                f" (runs lack the ignored {', '.join(names[:8])}; list inputs under "
-                f"`data` in {clone.config.name})"
-            )
-        raise _BaseError(message) from None
-    event = {"name": name, "request": stored, "holdout": holdout, "warnings": warnings}
-    event["idea"] = f"Commit {clone.trees.head}."
-    return journal.append("external", "study", **event).data
-
-
-def _run_comparison(
-    journal: Journal,
-    clone: clones.Clone,
-    request: requests.Request,
-    options: dict[str, Any],
-) -> dict[str, Any]:
-    """Runs or resumes the test of a request; raises `UserError` if a run fails."""
-    logger.info(results.describe_budget(request.looks))
-    event = _open_comparison(journal, clone, request, options)
-    study = records.locate_study(journal, event["name"])
-    clone.check_out_merge(load_program(clone.root / clone.config))
-    with _open_context(study) as context:
-        loop = improvement.describe_loop(context)
-        changes, _ = tree_tries.read_changes(context, clone.root, request.settings)
-        repository = Repository(context.workspace)
-        patch = working_tree.store_patch(repository, clone.root, changes, event["idea"])
-    if not changes and not request.settings:  # BASE's run has shown them to be outputs
-        result = results.describe_no_test(summary.NO_DIFFERENCE, loop["metric"])
-        return result | {"study": str(study)}
-    # A resumed test keeps its code, which differs at most in comments and documents.
-    if tries := loop["tries"][1:]:
-        patch = tries[-1]["overrides"].get("patch", "none")
-    tried = try_(study, event["idea"], request.settings, parent=0, patch=patch)
-    if error := tried["candidate"].get("error"):
-        raise UserError(f"HEAD did not run: {error} {study}")
-    design = improvement.Design(tuple(request.looks), seed_key=request.seed_key)
-    with _open_context(study) as context:
-        test = improvement.run_test(context, tried["try"], 0, design)
-        _finish_step(context, "")
-    for arm in test["candidate"], test["reference"]:
-        if arm["status"] not in ("done", "diverged"):
-            raise UserError(f"{arm['error']} {study}; repeat the command")
-    result = results.describe_test(open_workspace(study), tried, test)
-    result["warnings"] = [*event["warnings"], *result["warnings"]]
-    return result | {"settings": request.settings}
-
-
 def _create_study(
-    folder: str | Path,
-    arguments: dict[str, Any],
-    known_outputs: Sequence[str] = (),
-    out_is_cwd: bool = False,
+    folder: str | Path, arguments: dict[str, Any], known_outputs: Sequence[str] = ()
 ) -> None:
     with _translate_errors():
-        baseline.create_study(folder, arguments, known_outputs, out_is_cwd)
+        baseline.create_study(folder, arguments, known_outputs)
 
 
 def _describe_study(context: Context) -> dict[str, Any]:
@@ -604,10 +405,11 @@ def _find_secrets(
 ) -> tuple[str, ...]:
     """Returns the values to redact; one that is also a setting must stay unchanged."""
     public = json.dumps(settings, default=str) + workspace.read_text("journal.jsonl")
+    options = fold_events(read_journal(workspace.root / "journal.jsonl")[:1]).options
+    secrets = [*find_secrets(os.environ)]
+    secrets += dotenv_files.list_secrets(options.get("configs", ()))
     return tuple(
-        s
-        for s in find_secrets(os.environ)
-        if s not in public and json.dumps(s)[1:-1] not in public
+        s for s in secrets if s not in public and json.dumps(s)[1:-1] not in public
     )
 
 

@@ -9,7 +9,7 @@ import io
 import json
 import re
 from collections.abc import Iterable
-from typing import Any, NamedTuple
+from typing import Any
 
 _MINUS_SIGNS = "\u2212\u2010\u2011\u2012\u2013\ufe63"
 _DIGIT_SPACES = "\xa0\u2007\u2009\u202f"
@@ -41,23 +41,6 @@ _SCALAR = re.compile(
     re.IGNORECASE,
 )
 """Matches the repr of one number, such as `tensor([0.3], device='cuda:0')`."""
-_FRACTION = re.compile(r"(\d[\d,_]*) ?/ ?(\d[\d,_]*)")
-_MULTIPLIERS = {"k": 3, "K": 3, "M": 6, "G": 9}
-UNIT = (
-    r"(?:%|[x×]|dB|[nuµμm]?s|secs?|seconds?|mins?|minutes?|h|hours?|[kKMGT]i?B|bytes"
-    r"|nats|bits|fps|(?:it|tok|tokens|samples|steps|img)?(?=/))(?:/[A-Za-z]+)?"
-)
-"""A pattern for the units that may follow a number."""
-_QUANTITY = re.compile(
-    rf"(?P<number>.*[\d.])(?P<multiplier>[kKMG])?? ?(?P<unit>{UNIT})?"
-)
-
-
-class Quantity(NamedTuple):
-    """A number in the unit in which it was written."""
-
-    value: int | float
-    unit: str = ""
 
 
 def open_text(
@@ -147,40 +130,6 @@ def parse_number(text: str, decimal: str = "") -> int | float:
         if rest[:1] in ("e", "E") and _DOUBTFUL.fullmatch(grouped[0]):
             digits = f"{parse_number(grouped[0], decimal)}{rest}"
     return _parse_literal(sign + digits.replace(",", "."))
-
-
-def parse_quantity(text: str, decimal: str = "") -> Quantity:
-    """Parses a number that may have a unit or a multiplier, or be a fraction.
-
-    Units are not converted, so `97.1%` is 97.1 and `12 ms` is 12. `12.3k` is 12300,
-    and `9871/10000` is 0.9871. See `parse_number` for the rest.
-    """
-    try:
-        return Quantity(parse_number(text, decimal))
-    except ValueError:
-        text = text.translate(_TO_ASCII).strip()
-        if fraction := _FRACTION.fullmatch(text):
-            return Quantity(_parse_fraction(fraction[1], fraction[2]))
-        quantity = _QUANTITY.fullmatch(text)
-        if quantity is None:
-            raise
-    value = parse_number(quantity["number"], decimal)
-    if exponent := _MULTIPLIERS.get(quantity["multiplier"]):
-        value = _parse_literal(f"{value}e{exponent}")  # 1.1 * 1000 is not 1100.0
-    return Quantity(value, quantity["unit"] or "")
-
-
-def _parse_fraction(numerator: str, denominator: str) -> float:
-    """Returns the value of a fraction such as `9871/10000`: a count out of a total.
-
-    Both must be integers, and the count at most the total. Any other pair raises
-    ValueError, since it may be two separate results.
-    """
-    count = parse_number(numerator, ".")
-    total = parse_number(denominator, ".")
-    if isinstance(count, int) and isinstance(total, int) and count <= total > 0:
-        return count / total
-    raise ValueError("it may be a fraction or two numbers")
 
 
 def _parse_literal(text: str) -> int | float:

@@ -336,11 +336,11 @@ def read_study(folder: str) -> dict[str, Any]:
 def resume_study(folder: str) -> dict[str, Any]:
     """Resumes a study that ran out of budget, up to its reviewed paper."""
     from jaxlab.research.manager.driver import Settings
-    from jaxlab.research.study import resume
+    from jaxlab.research.study import locate_successor, resume
     from jaxlab.research.types import Budget
 
     ending = resume(folder, settings=Settings(Budget(runs=60)))
-    return verify_study(folder) | {"code": ending.code}
+    return verify_study(str(locate_successor(folder))) | {"code": ending.code}
 
 
 def read_lora() -> dict[str, Any]:
@@ -1226,57 +1226,19 @@ def read_pointer() -> dict[str, Any]:
     }
 
 
-def hash_canonical(value: Any) -> str:
-    """Returns the SHA-256 of a value's JSON, in the form of a journal."""
-    text = json.dumps(value, sort_keys=True, separators=(",", ":"), ensure_ascii=False)
-    return hashlib.sha256(text.encode()).hexdigest()
-
-
-def relocate_comparisons(folder: Path) -> None:
-    """Rewrites the journal of comparisons as 0.8.0 would have written it in `folder`.
-
-    A request has a hash of the TOML file and of its absolute path in the clone. Each
-    event has the hash of the previous one.
-    """
-    digest = hashlib.sha256(Path("project/fit.toml").read_bytes()).hexdigest()
-    inputs = {"fit.toml": hashlib.sha256(f".\0{digest}\0".encode()).hexdigest()[:16]}
-
-    def hash_inputs(workspace: Path) -> str:
-        return hash_canonical([str(workspace / "clone/fit.toml"), inputs])
-
-    journal = folder / "comparisons.jsonl"
-    events = [json.loads(line) for line in journal.read_text().splitlines()]
-    original = Path(events[-1]["data"]["result"]["study"]).parent.parent
-    previous = ""
-    for event in events:
-        request = event["data"]["request"]
-        assert request["inputs"] == hash_inputs(original)
-        request["inputs"] = hash_inputs(folder)
-        event["prev"] = previous
-        del event["hash"]
-        event["hash"] = previous = hash_canonical(event)
-    journal.write_text("".join(json.dumps(event) + "\n" for event in events))
-
-
 def read_comparisons() -> dict[str, Any]:
-    """Repeats two comparisons, which start no study, and then makes a further one.
+    """Returns two stored verdicts, and makes a further comparison.
 
     That one gets the alpha that the undecided comparison has left.
     """
-    from jaxlab.research import verbs
+    from jaxlab.research.storage.journal import read_journal
 
-    folder = Path("project/.git/jaxlab-compare").resolve()
-    relocate_comparisons(folder)
-    compare = functools.partial(verbs.compare, config="project/fit.toml", seeds=2)
-    fields = "ok verdict base head difference interval p alpha alpha_left".split()
-    values: dict[str, Any] = {}
-    for head in ("half", "same"):
-        result = compare("base", head)
-        values[head] = {name: result[name] for name in fields}
-    values["studies"] = sorted(study.name for study in folder.glob("studies/*"))
-    further = compare("base", "quarter")
-    values["further"] = {x: further[x] for x in ("verdict", "alpha", "alpha_left")}
-    return values
+    folder = Path("project/.git/jaxlab-compare")
+    events = read_journal(folder / "comparisons.jsonl")
+    half, same = (event.data["result"] for event in events if event.kind == "verdict")
+    values: dict[str, Any] = {"half": half, "same": same}
+    values["studies"] = sorted(read_stored_comparisons())
+    return values | {"further": compare_further()}
 
 
 def score(folder: str) -> dict[str, Any]:
@@ -1535,9 +1497,6 @@ READERS = {
         "postgres": lambda: read_postgres(resumes=False),
         "postgres.resumed": read_postgres,
         "continued_study": read_continued_study,
-        "continued_study.replayed": lambda: rerun_study(
-            "replayed", "replay", "studies/finished", "--into=replayed"
-        ),
         "continued_study.resumed": lambda: rerun_study(
             "studies/stopped", "resume", "studies/stopped", "--budget=turns=400"
         ),

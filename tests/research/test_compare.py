@@ -15,6 +15,7 @@ from jaxlab.commands import research as command
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.research import verbs
 from jaxlab.research.comparison import summary
+from jaxlab.research.statistics import alpha_spending
 from tests.research.support.projects import GIT, describe_program, read_files, shell
 from tests.support import ROOT
 from tests.support.markdown import blocks
@@ -53,8 +54,8 @@ def commit(tag, edits, parent="base"):
     shell(f"git add -A .. && {GIT} commit -qm {tag} && git tag {tag}")
 
 
-def list_studies():
-    return sorted(Path("../.git/jaxlab-compare").glob("studies/*"))
+def list_runs():
+    return sorted(Path("../.git/jaxlab-compare").glob("*/runs/*"))
 
 
 def read_checkout():
@@ -75,10 +76,10 @@ def test_gain_is_measured_by_the_scorer_of_base(project, capsys, monkeypatch):
     expected = stats.ttest_1samp(differences, 0).confidence_interval(0.975)
     assert result["interval"] == pytest.approx(expected, rel=1e-5)
     assert (result["verdict"], result["settings"]) == ("better", {"x": -1})
-    assert "task/judge.py" in result["left_out"]
+    assert result["left_out"] == ["task/judge.py"]
     command.main(["compare", "base", "head", "--seeds", "2"])
-    printed = capsys.readouterr()
-    assert "verdict: better" in printed.out and "running" not in printed.err
+    assert "verdict: better; alpha left: 0.05" in capsys.readouterr().out
+    assert len(list_runs()) == 8, "no verdict is reused"
     assert read_checkout() == before
 
 
@@ -105,36 +106,36 @@ def test_unusable_arguments_are_rejected(project):
         verbs.compare("base", "HEAD", seeds=1)
 
 
-@pytest.mark.parametrize(
-    "edit", [("fit.py", "fit.py --fast"), ("fields.x", "fields.y")]
-)
-def test_a_changed_command_or_set_of_fields_is_rejected(project, edit):
-    commit("head", {"fit.toml": edit})
-    with pytest.raises(UserError, match="HEAD changes the command or the set of"):
-        verbs.compare("base", "head", seeds=2)
+def test_each_tree_runs_by_its_own_program_file(project):
+    shell(f"git mv fit.py train.py && {GIT} commit -qm Move")
+    edits = {"fit.toml": ("fit.py", "train.py"), "train.py": ("[2])", "[4])")}
+    commit("moved", edits, parent="HEAD")
+    field = "fields.x", "fields.w = 9\nfields.x"
+    commit("head", {"fit.toml": field, "../plot.py": ("", "import atexit")}, "moved")
+    result = verbs.compare("base", "head", seeds=2, require="not-worse")
+    assert (result["verdict"], result["settings"]) == ("no difference", {"w": 9})
 
 
-def test_a_change_that_no_run_can_see_starts_nothing(project, capsys):
-    edits = {"../docs/guide.md": ("", "Run it."), "../docs/a_<b>.png": ("", "image")}
-    edits |= {"../lib/model.py": ("4", "(4)  # see docs"), "fit.toml": ("x = 0", "x=0")}
-    commit("head", edits | {"test_a_<b>.py": ("", "x = 1")})
+def test_no_difference_is_measured_and_costs_no_alpha(project, capsys):
+    edits = {"../docs/guide.md": ("", "Run it."), "../lib/model.py": ("4", "2 + 2")}
+    commit("head", edits | {"judge.py": ("import", "# <b>\nimport")})
     with pytest.raises(SystemExit, match="4"):
         command.main(["compare", "base", "head", "--json"])
     result = json.loads(capsys.readouterr().out)
     assert (result["verdict"], result["alpha_left"]) == ("no difference", 0.05)
+    assert len(list_runs()) == 2 * len(result["seeds"]) == 4
     command.main(["compare", "base", "head", "--require", "not-worse", "--markdown"])
-    printed = capsys.readouterr().out
-    assert "### loss: no difference" in printed and r"test\_a\_\<b\>.py" in printed
-    assert not list_studies()
+    assert "### loss: no difference" in capsys.readouterr().out
 
 
 def test_the_users_own_files_in_a_workspace_stay(project, tmp_path):
     commit("head", {"../README.md": ("", "Run it.")})
-    notes = tmp_path / "results/probe/notes.txt"
-    notes.parent.mkdir(parents=True)
-    notes.write_text("Mine.")
+    notes = [tmp_path / "results" / x / "notes.txt" for x in ("clone", "scratch-a")]
+    for path in notes:
+        path.parent.mkdir(parents=True)
+        path.write_text("Mine.")
     verbs.compare("base", "head", workspace=str(tmp_path / "results"))
-    assert notes.read_text() == "Mine."
+    assert [path.read_text() for path in notes] == ["Mine.", "Mine."]
 
 
 @pytest.mark.slow
@@ -150,36 +151,72 @@ def test_a_branch_behind_its_base_is_judged_by_the_merge(project):
 
 
 @pytest.mark.slow
-def test_a_verdict_holds_until_something_that_runs_see_changes(project, monkeypatch):
-    commit("head", {"../lib/model.py": ("4", "2")})
-    first = verbs.compare("base", "head", seeds=2)
-    commit("comment", {"../lib/model.py": ("2", "2  # Better.")}, parent="head")
-    monkeypatch.setenv("RUNNER_NAME", "another machine")
-    again = verbs.compare("base", "comment", seeds=2)
-    assert again["study"] == first["study"] and again["head"] != first["head"]
-    elsewhere = verbs.compare("base", "comment", seeds=2, workspace="../../job")
-    assert elsewhere["seeds"] == first["seeds"], "a new job gets no second draw"
-
-    monkeypatch.setenv("PRECISION", "low")
-    changed = verbs.compare("base", "head", seeds=2)
-    assert "the variable PRECISION" in changed["warnings"][0]
-    Path("data/offset").write_text("-5")
-    assert verbs.compare("base", "head", seeds=2)["verdict"] == "worse"
-    assert len(list_studies()) == 3
+def test_a_check_keeps_no_account_and_draws_the_same_seeds(project):
+    commit("head", {"../lib/model.py": ("4", "4.01")})
+    commit("comment", {"../README.md": ("", "Run it.")}, parent="head")
+    first = verbs.compare("base", "head", seeds=2, require="not-worse")
+    again = verbs.compare("base", "comment", seeds=2, require="not-worse")
+    assert again["seeds"] == first["seeds"] and again["alpha_left"] is None
+    assert not Path("../.git/jaxlab-compare/comparisons.jsonl").read_text()
 
 
 @pytest.mark.slow
-def test_a_branch_that_repairs_its_base_is_not_worse(project, capsys):
+def test_a_verdict_follows_the_data(project):
+    commit("head", {"../lib/model.py": ("4", "2")})
+    assert verbs.compare("base", "head", seeds=2)["verdict"] == "better"
+    Path("data/offset").write_text("-5")
+    assert verbs.compare("base", "head", seeds=2)["verdict"] == "worse"
+
+
+@pytest.mark.slow
+def test_a_side_that_cannot_be_run_fails_the_check(project, capsys):
     commit("broken", {"../lib/model.py": ("4", "four")})
     commit("fixed", {"../lib/model.py": ("four", "4.5")}, parent="broken")
-    commit("still", {"../lib/model.py": ("four", "five")}, parent="broken")
-    result = verbs.compare("broken", "fixed", require="not-worse")
-    assert (result["ok"], result["verdict"]) == (True, "base failed")
     with pytest.raises(UserError, match="BASE does not run.*four"):
-        verbs.compare("broken", "fixed")
-    with pytest.raises(UserError, match="BASE does not run"):
-        command.main("compare broken still --require not-worse --markdown".split())
+        verbs.compare("broken", "fixed", require="not-worse")
+    with pytest.raises(UserError, match="HEAD does not run") as error:
+        command.main("compare base broken --require not-worse --markdown".split())
     assert "NameError" in capsys.readouterr().out
+    assert "NameError" in Path(str(error.value).partition("; see ")[2]).read_text()
+
+
+@pytest.mark.slow
+def test_a_failed_run_is_repeated(project, tmp_path):
+    flaky = f"import os\nif not os.path.exists('{tmp_path}/once'):\n"
+    flaky += f"    os.mkdir('{tmp_path}/once')\n    raise OSError\nGUESS = 2"
+    commit("head", {"../lib/model.py": ("GUESS = 4", flaky)})
+    assert verbs.compare("base", "head", seeds=2)["verdict"] == "better"
+
+
+@pytest.mark.slow
+def test_a_leftover_or_stored_output_is_never_scored(project):
+    toml = Path("fit.toml").read_text().replace("judge.py 8", "judge.py 8 guess")
+    commit("named", {"fit.toml": ("", toml), "guess": ("", "5")})
+    commit("silent", {"fit.py": ("", "pass")}, parent="named")
+    with pytest.raises(UserError, match="HEAD does not run: scoring failed.*guess"):
+        verbs.compare("named", "silent", seeds=2, require="not-worse")
+
+
+@pytest.mark.slow
+def test_a_test_that_cannot_fail_is_refused(make_project):
+    fit = "print('loss=', 1)"
+    make_project({"fit.py": fit, "fit.toml": describe_program()})
+    Path("fit.py").write_text(fit.replace("1", "25"))
+    shell(f"{GIT} commit -qam Ruin")
+    with pytest.raises(UserError, match="same loss with every seed"):
+        verbs.compare("HEAD^", "HEAD", seeds=2, require="not-worse")
+
+
+@pytest.mark.slow
+def test_a_holdout_that_trains_runs_the_change_of_the_command(make_project):
+    fit = "import sys\nprint('loss=', float(sys.argv[1]) * (1000 + int(sys.argv[-1]) % 7))"
+    toml = describe_program("PYTHON fit.py 1", 'holdout = "PYTHON fit.py 1 test"')
+    make_project({"fit.py": fit, "fit.toml": toml})
+    shell(f"git tag base && sed -i '1s/py 1/py 9/' fit.toml && {GIT} commit -qam One")
+    with pytest.raises(UserError, match="changes `command`.*runs `holdout`"):
+        verbs.compare("base", "HEAD", require="not-worse")
+    shell(f"sed -i 's/py 1/py 9/' fit.toml && {GIT} commit -qam Both")
+    assert verbs.compare("base", "HEAD", require="not-worse")["verdict"] == "worse"
 
 
 @pytest.mark.slow
@@ -192,7 +229,6 @@ def test_an_overridden_default_gets_a_warning_and_a_verdict(project):
     result = verbs.compare("old", "new", seeds=2)
     (warning,) = (text for text in result["warnings"] if "default of x" in text)
     assert "[fields] in fit.toml" in warning and result["interval"] == [0, 0]
-    assert "restore" not in " ".join(result["warnings"])
 
 
 @pytest.mark.slow
@@ -237,7 +273,7 @@ def test_seeds_are_added_while_they_can_decide(make_project, capsys):
     assert (len(exact["seeds"]), exact["short_of"]) == (3, "seeds")
     shell(f"sed -i.old 's/+ 4/+ 2 + 2/' fit.py && rm fit.py.old && {GIT} commit -qam B")
     same = verbs.compare("gain", "HEAD", parallel=2)
-    assert (same["verdict"], len(same["seeds"])) == ("undecided", 6)
+    assert (same["verdict"], len(same["seeds"])) == ("no difference", 3)
     assert (same["interval"], same["short_of"]) == ([0, 0], None)
 
 
@@ -285,13 +321,16 @@ def test_the_guides_workflow_fails_only_a_worse_pull_request(make_project, tmp_p
 
 
 @pytest.mark.slow
-def test_comparisons_resume_and_share_the_alpha_of_their_holdout(project, monkeypatch):
-    commit("same", {"../lib/model.py": ("4", "4.0")})
+def test_comparisons_resume_and_pay_the_alpha_of_their_holdout_once(
+    project, monkeypatch
+):
+    """Guesses of 5 and -4 are equally far from the holdout's rows."""
+    commit("same", {"../lib/model.py": ("4", "-5")})
     starts = []
 
     def interrupt():
         starts.append(None)
-        if len(starts) == 5:  # the second run of the test
+        if len(starts) == 3:
             raise KeyboardInterrupt
 
     token = verbs.CANCELLATION_CHECK.set(interrupt)
@@ -299,20 +338,21 @@ def test_comparisons_resume_and_share_the_alpha_of_their_holdout(project, monkey
         verbs.compare("base", "same", seeds=2, parallel=1)
     first = verbs.compare("base", "same", seeds=2)
     verbs.CANCELLATION_CHECK.reset(token)
-    assert (first["verdict"], first["alpha"], len(starts)) == ("undecided", 0.025, 8)
+    assert (first["verdict"], first["alpha"], len(starts)) == ("undecided", 0.025, 5)
+    again = verbs.compare("base", "same", seeds=2)
+    assert again | {"folder": ""} == first | {"folder": ""}
     with pytest.raises(SystemExit, match="4"):
         command.main(["compare", "same", "base", "--seeds", "2"])
     assert verbs.compare("same", "base", seeds=2)["alpha"] == 0.0125
 
-    monkeypatch.setattr(verbs.alpha_spending, "MIN_ALPHA", 0.02)
+    monkeypatch.setattr(alpha_spending, "MIN_ALPHA", 0.02)
     with pytest.raises(UserError, match="no alpha.*`holdout` command"):
         verbs.compare("base", "same", seeds=3)
+    check = verbs.compare("base", "same", seeds=2, require="not-worse")
+    assert (check["ok"], check["alpha"]) == (True, 0.025)
     toml = Path("fit.toml").read_text()
     Path("fresh.toml").write_text(toml.replace("judge.py 8", "judge.py 7"))
     assert verbs.compare("base", "same", "fresh.toml", seeds=2)["alpha"] == 0.025
-    commit("flag", {"fit.toml": ("fit.py", "fit.py --fast")})
-    with pytest.raises(UserError, match="HEAD changes the command"):
-        verbs.compare("base", "flag", "fit.toml", workspace="../other")
 
 
 @pytest.mark.slow

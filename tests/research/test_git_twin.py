@@ -78,7 +78,7 @@ def test_drawn_tries_leave_the_files_as_git_does(make_project, tmp_path, seed):
     assert score_by_hand(applied["command"]) == applied["score"]
 
 
-def test_restore_undoes_all_tracked_files_and_keeps_an_untracked_one(make_project):
+def test_restore_is_not_offered_if_the_runs_open_every_file(make_project):
     study = make_project(FILES | {"fit.py": f"import os\nos.system('git diff')\n{FIT}"})
     verbs.open(study, "fit.toml")
     shell("echo '# Mine' > scratch.py")
@@ -87,7 +87,8 @@ def test_restore_undoes_all_tracked_files_and_keeps_an_untracked_one(make_projec
     result = verbs.try_(study, "Worse.", {"x": 1})
     with pytest.raises(UserError, match="edit of try 1"):
         verbs.try_(study, "Another idea.", {"x": -1})
-    shell(result["restore"])
+    assert "restore" not in result and "fit.py, part0.cfg stay" in result["warnings"][0]
+    shell(result["warnings"][0].split("`")[1])
     assert shell("git status --short") == "?? scratch.py\n"
 
 

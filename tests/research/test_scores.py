@@ -11,7 +11,7 @@ import pytest
 from jaxlab.errors import UserError
 from jaxlab.research import verbs
 from jaxlab.research.experimentation import runner
-from jaxlab.research.patching import untracked
+from jaxlab.research.patching import copies
 from tests.research.support.projects import (
     GIT,
     PYTHON,
@@ -348,7 +348,7 @@ print("loss=", len(open("{file}").read()) + x + seed % 97 * x / 1000)
         toml = describe_program("PYTHON fit.py", f'data = ["{file}"]', "fields.x = 3")
         study = make_project({"fit.py": script, "fit.toml": toml, ".gitignore": "data"})
         if place == "large":
-            monkeypatch.setattr(untracked, "MAX_COPY_BYTES", 5)
+            monkeypatch.setattr(copies, "MAX_BYTES", 5)
         file.parent.mkdir(exist_ok=True)
         file.write_text("x" * 20)
         verbs.open(study, "fit.toml", parallel=1)

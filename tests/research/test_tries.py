@@ -10,7 +10,7 @@ import pytest
 
 from jaxlab.errors import UserError
 from jaxlab.research import verbs
-from jaxlab.research.patching import untracked
+from jaxlab.research.patching import copies
 from tests.research.support.runs import edit
 from tests.research.support.study import repository
 
@@ -145,11 +145,11 @@ print("loss=", sum(len(p.read_text()) for p in [*paths, pathlib.Path("data/a")])
     for name, size in {"out": 10, "old": 1, "corpus": 100, "data": 1000}.items():
         Path(name).mkdir()
         Path(name, "a").write_text("x" * size)
-    monkeypatch.setattr(untracked, "MAX_COPY_BYTES", 500)
+    monkeypatch.setattr(copies, "MAX_BYTES", 500)
     before = read_files(".")
-    rewritten, absent, linked = verbs.open(study, "fit.toml")["warnings"]
+    rewritten, absent = verbs.open(study, "fit.toml")["warnings"]
     assert rewritten.startswith("the program rewrites tracked,")
-    assert "the ignored old;" in absent and linked.startswith("data is linked")
+    assert "the ignored old;" in absent
     assert verbs.try_(study, "The same.", {"x": 1})["candidate"]["score"] == 1103
     assert read_files(".") == before
     names = {p.name for p in study.glob("runs/*/tree/*")}

@@ -5,6 +5,7 @@ import os
 import subprocess
 from pathlib import Path
 
+from jaxlab.errors import ConfigError
 from jaxlab.redaction import redact_urls
 from jaxlab.research.patching import patches
 from jaxlab.research.types import ToolError
@@ -13,10 +14,11 @@ from jaxlab.system import logs
 logger = logs.get_logger(__name__)
 _MERGE_SETTINGS = (
     *("-c", "user.name=jaxlab research", "-c", "user.email=study@localhost"),
-    *("-c", f"core.hooksPath={os.devnull}", "-c", "commit.gpgSign=false"),
-    *("-c", "merge.verifySignatures=false"),
+    *("-c", "commit.gpgSign=false", "-c", "merge.verifySignatures=false"),
 )
-_ACCESS_SETTINGS = r"^(http|credential|url)\.|^core\.sshcommand$"
+_CLONE_SETTINGS = "-c", "core.hooksPath=.git/hooks", "-c", "lfs.fetchexclude=*"
+"""They keep the user's hooks from running, and leave the files of LFS as pointers."""
+_ACCESS_SETTINGS = r"^(http|credential|url)\.|^core\.sshcommand$|^lfs\.url$"
 """Matches the settings with which a repository reaches its remotes, as CI's token."""
 _FETCH_TIMEOUT_S = 600
 
@@ -48,6 +50,29 @@ def is_shallow(checkout: Path) -> bool:
     return run_git(checkout, "rev-parse", "--is-shallow-repository") == "true"
 
 
+def resolve_commit(root: Path, ref: str) -> str:
+    """Returns the commit that a branch, tag or other revision names."""
+    try:
+        return run_git(root, "rev-parse", "--verify", f"{ref}^{{commit}}")
+    except ToolError:
+        listing = "for-each-ref", "--format=%(refname:lstrip=2)", "refs/remotes"
+        branches = run_git(root, *listing).split()
+        remedy = "correct or fetch it"
+        if namesakes := [x for x in branches if x.partition("/")[2] == ref]:
+            remedy = f"write {' or '.join(namesakes)} for the remote's branch"
+        elif is_shallow(root):
+            remedy += ". This clone is shallow; a parent, as HEAD^, needs a depth of 2"
+        raise ConfigError(f"{root} has no commit {ref}; {remedy}") from None
+
+
+def clone_commits(checkout: Path, clone: Path, *commits: str) -> None:
+    """Clones one of the user's repositories with some commits, and checks out none."""
+    flags = "--shared", "--no-checkout", "--template=", *_CLONE_SETTINGS
+    run_git(checkout, "clone", *flags, ".", str(clone))
+    # A shallow repository shares no objects, and its clone has only its branches.
+    run_git(clone, "fetch", "--update-shallow", "origin", *commits)
+
+
 def clone_and_merge(checkout: Path, base: str, head: str, clone: Path) -> Trees:
     """Clones the user's repository, and merges two of its commits in the clone.
 
@@ -55,9 +80,7 @@ def clone_and_merge(checkout: Path, base: str, head: str, clone: Path) -> Trees:
     """
     # A partial clone downloads files when they are first read, and ours cannot.
     run_git(checkout, "diff-tree", "-r", "--shortstat", base, head)
-    run_git(checkout, "clone", "--shared", "--no-checkout", ".", str(clone))
-    # A shallow repository shares no objects, and its clone has only its branches.
-    run_git(clone, "fetch", "--update-shallow", "origin", base, head)
+    clone_commits(checkout, clone, base, head)
     fork = _find_fork(clone, base, head) or _fetch_fork(checkout, clone, base, head)
     merged = head
     if fork not in (base, head):
@@ -85,7 +108,10 @@ def _fetch_fork(checkout: Path, clone: Path, base: str, head: str) -> str:
     failures = ""
     for remote in run_git(checkout, "remote").split():
         logger.info(f"fetching the history from {remote}, to find the merge base")
-        if error := _fetch_history(checkout, clone, remote, base):
+        url = run_git(checkout, "remote", "get-url", remote)
+        fetch = [f"--git-dir={clone}/.git", "fetch", "--unshallow", url, base]
+        # It starts in the checkout, since the URL may be a relative path.
+        if error := download(checkout, checkout, fetch):
             failures += f", and fetching it from {remote} failed ({error})"
         if fork := _find_fork(clone, base, head):
             return fork
@@ -95,13 +121,12 @@ def _fetch_fork(checkout: Path, clone: Path, base: str, head: str) -> str:
     )
 
 
-def _fetch_history(checkout: Path, clone: Path, remote: str, commit: str) -> str:
-    """Fetches a commit's history into the clone; returns why that failed, or ""."""
-    url = run_git(checkout, "remote", "get-url", remote)
+def download(checkout: Path, folder: Path, argv: list[str]) -> str:
+    """Runs git in `folder` with a checkout's access; returns why it failed, or ""."""
     try:
         process = subprocess.run(
-            ["git", f"--git-dir={clone}/.git", "fetch", "--unshallow", url, commit],
-            cwd=checkout,  # the URL may be a relative path
+            ["git", *argv],
+            cwd=folder,
             env=os.environ | _read_access(checkout),
             stdin=subprocess.DEVNULL,
             capture_output=True,
@@ -122,8 +147,10 @@ def _read_access(checkout: Path) -> dict[str, str]:
     listing = ["config", "--local", "--includes", "-z", "--get-regexp"]
     output = patches.run_git([*listing, _ACCESS_SETTINGS], checkout).stdout
     settings = [setting for setting in output.split("\0") if setting]
-    variables = {"GIT_TERMINAL_PROMPT": "0", "GIT_CONFIG_COUNT": str(len(settings))}
-    for i, setting in enumerate(settings):
+    first = int(os.environ.get("GIT_CONFIG_COUNT") or 0)
+    count = str(first + len(settings))
+    variables = {"GIT_TERMINAL_PROMPT": "0", "GIT_CONFIG_COUNT": count}
+    for i, setting in enumerate(settings, first):
         name, _, value = setting.partition("\n")
         variables[f"GIT_CONFIG_KEY_{i}"] = name
         variables[f"GIT_CONFIG_VALUE_{i}"] = value

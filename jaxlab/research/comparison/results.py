@@ -1,127 +1,165 @@
-"""Builds the result of `compare`."""
+"""Builds the result of `compare` from the runs of its two sides."""
 
 import json
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
 
-from jaxlab.research.comparison import summary
-from jaxlab.research.comparison.merge import Trees
-from jaxlab.research.experimentation import overridden_edits, preregistration
-from jaxlab.research.experimentation.program_schema import RESERVED_NAMES
+from jaxlab.research.comparison import merge, sides, summary
+from jaxlab.research.comparison.sides import Side
+from jaxlab.research.experimentation import overridden_edits
 from jaxlab.research.patching import working_tree
-from jaxlab.research.patching.repository import Repository
-from jaxlab.research.statistics import analysis, staged
+from jaxlab.research.statistics import analysis, history, jumps, staged
+from jaxlab.research.statistics.hypothesis_tests import Verdict
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import StoredPlan
+from jaxlab.research.types import ToolError
 
 Json = dict[str, Any]
 
 
 def describe_budget(looks: Sequence[int]) -> str:
     """Returns the line that announces a test's runs."""
-    budget = f"{looks[0]} seeds, or {2 * looks[0]} runs"
+    budget = f"the test takes {looks[0]} seeds, or {2 * looks[0]} runs"
     if len(looks) > 1:
         budget += f", and up to {looks[-1]} seeds while more can decide"
-    return f"after a check of each tree, the test takes {budget}"
+    return budget
 
 
-def describe_no_test(verdict: str, metric: str) -> Json:
-    """Returns the result of a comparison that needs no test, or allows none."""
-    difference = 0.0 if verdict == summary.NO_DIFFERENCE else None
-    return {
-        "verdict": verdict,
-        "metric": metric,
-        "base": {"score": None},
-        "head": {"score": None},
-        "difference": difference,
-        "interval": [difference, difference],
+def are_identical(workspace: Workspace, plan: StoredPlan, count: int) -> bool:
+    """Returns whether both sides have the same score and rows on the first seeds."""
+    base, head = analysis.metric_by_arm(workspace, plan).values()
+    rows = [
+        [(analysis.read_result(workspace, run) or {}).get("row_scores") for run in runs]
+        for runs in (runs[:count] for runs in plan["runs"].values())
+    ]
+    return bool((base == head)[:count].all()) and rows[0] == rows[1]
+
+
+def check_testable(workspace: Workspace, plan: StoredPlan) -> None:
+    """Raises `ToolError` if the test could not find a difference of any size."""
+    scores = analysis.metric_by_arm(workspace, plan).values()
+    statuses = analysis.run_statuses(workspace, plan).values()
+    if any("diverged" in row for row in statuses):
+        return
+    if not plan.get("rows") and all(map(analysis.ignores_seed, scores)):
+        raise ToolError(
+            f"each side has the same {plan['metric']} with every seed, so a test would "
+            "count one draw many times; make the program use its seed, or write `rows`"
+        )
+    if plan.get("rows") and not analysis.count_rows(workspace, plan):
+        raise ToolError("the runs scored different rows; make them score the same ones")
+    if obstacle := analysis.find_row_obstacle(workspace, plan):
+        raise ToolError(obstacle)
+
+
+def describe_identical(workspace: Workspace, plan: StoredPlan, count: int) -> Json:
+    """Returns the result of a comparison whose first `count` seeds need no test."""
+    return _describe_runs(workspace, plan, count) | {
+        "verdict": summary.NO_DIFFERENCE,
+        "difference": 0.0,
+        "interval": [0.0, 0.0],
         "level": 1.0,
         "p": 1.0,
         "alpha": 0.0,
-        "data": "without a test",
-        "seeds": [],
         "short_of": None,
-        "settings": {},
         "warnings": [],
-        "study": None,
     }
 
 
-def describe_test(study: Workspace, tried: Json, test: Json) -> Json:
-    """Returns the result of a test, given those of the study's `try` and `confirm`."""
-    plan = preregistration.read_plan(study, test["plan"])
-    (verdict,) = analysis.compute_verdicts(study, plan).values()
+def describe_test(
+    workspace: Workspace, plan: StoredPlan, verdict: Verdict, count: int
+) -> Json:
+    """Returns the result of a test that has ended after `count` seeds."""
+    result = _describe_runs(workspace, plan, count)
     outcome = verdict.found
     if outcome in ("higher", "lower"):
         outcome = "better" if outcome == plan["direction"] else "worse"
-    interval = test["interval"]
     short_of = None
-    is_identical = test["candidate"]["values"] == test["reference"]["values"]
-    if outcome == "undecided" and is_identical and verdict.mean == 0:
-        # Without a variance, the sign-flip interval of a few seeds would be infinite.
-        interval = [bound or 0.0 for bound in interval]
-    if outcome == "undecided" and interval != [0, 0]:
-        (differences,) = analysis.read_differences(study, plan).values()
-        short_of = staged.find_shortage(differences, len(test["seeds"]), plan["alpha"])
-    # The test repeats a jump's warning.
-    repeated = " ".join(test["warnings"])
-    warnings = [w for w in tried.get("warnings", ()) if w not in repeated]
-    warnings += _describe_overridden(study, plan)
-    warnings += test["warnings"]
-    if budget := test.get("budget_change"):
+    if outcome == "undecided":
+        (differences,) = analysis.read_differences(workspace, plan).values()
+        short_of = staged.find_shortage(differences, count, plan["alpha"])
+    warnings = analysis.list_caveats(workspace, plan)
+    if budget := history.budget_changes(workspace, plan):
         warnings.append(f"the commits have unequal budgets: {json.dumps(budget)}")
-    names = "p", "alpha", "data", "seeds"
-    return {
+    if outcome == "better":
+        scores = result["base"]["score"], result["head"]["score"]
+        if jump := jumps.describe_jump(plan["metric"], *scores, gains=[]):
+            warnings.insert(0, f"{jump}; check for a leak or a broken measurement")
+    return result | {
         "verdict": outcome,
-        "metric": plan["metric"],
-        "base": {"score": test["reference"]["score"]},
-        "head": {"score": test["candidate"]["score"]},
-        "difference": test["difference"],
-        "interval": interval,
+        "difference": analysis.round_metric(verdict.mean),
+        "interval": [*map(analysis.round_metric, (verdict.low, verdict.high))],
         "level": verdict.level,
-        **{name: test[name] for name in names},
+        "p": analysis.round_metric(verdict.p),
+        "alpha": plan["alpha"],
         "short_of": short_of,
         "warnings": warnings,
-        "study": str(study.root),
     }
 
 
-def _describe_overridden(study: Workspace, plan: StoredPlan) -> list[str]:
-    """Warns of edits to a default value that a field of the program overrides."""
-    arm = plan["arms"][0]["name"]
-    config = plan["resolved"][arm]["config"]
-    patch = config.get("patch", "none")
-    lines = working_tree.list_changed_lines(Repository(study), "none", patch)
-    record = f"runs/{plan['runs'][arm][0]}/accessed.json"
-    if study.exists(record):  # another script's default is of no concern
-        accessed = study.read_json(record)
-        lines = {(file, line) for file, line in lines if file in accessed}
-    fields = sorted(config.keys() - {"type", *RESERVED_NAMES})
-    return [
-        f"{file} seems to change the default of {name}, but runs receive "
-        f"{name}={config[name]}; change it under [fields] in {config['type']}"
-        for name, file in overridden_edits.find_overridden(fields, lines).items()
-    ]
+def _describe_runs(workspace: Workspace, plan: StoredPlan, count: int) -> Json:
+    """Returns each side's mean score on the first seeds; None if a run diverged."""
+    result: Json = {"metric": plan["metric"]}
+    for side, scores in analysis.metric_by_arm(workspace, plan).items():
+        result[side] = {"score": analysis.round_metric(scores[:count].mean())}
+    return result | {
+        "data": history.describe_data(plan),
+        "seeds": plan["seeds"][:count],
+    }
 
 
-def complete(result: Json, trees: Trees, left_out: list[str], require: str) -> Json:
-    """Adds what belongs to this call to a result, which may be a stored one."""
+def complete(
+    result: Json, trees: merge.Trees, pair: tuple[Side, Side], require: str
+) -> Json:
+    """Adds the commits and what differs between their programs, and decides `ok`."""
     is_ok = result["verdict"] == "better"
     if require == "not-worse":
-        has_diverged = (
-            result["verdict"] == "unstable" and result["head"]["score"] is None
-        )
-        is_ok = result["verdict"] != "worse" and not has_diverged
-    warnings = list(result["warnings"])
-    if trees.is_ancestor:
-        warnings.append("BASE contains HEAD, so nothing was merged; HEAD ran as it is")
+        is_ok = result["verdict"] != "worse" and result["head"]["score"] is not None
+    old, new = (side.program.fields for side in pair)
     own = {
-        "base": {"commit": trees.base, "score": result["base"]["score"]},
-        "head": {"commit": trees.head, "score": result["head"]["score"]},
+        "base": {"commit": trees.base} | result["base"],
+        "head": {"commit": trees.head} | result["head"],
         "merged": trees.merged != trees.head,
         "trees": {"base": trees.base_tree, "head": trees.merged_tree},
-        "left_out": left_out,
-        "warnings": warnings,
+        "settings": {name: x for name, x in new.items() if x != old.get(name)},
+        "left_out": list_left_out(pair[1]),
     }
-    tested = {name: value for name, value in result.items() if name != "ok"}
-    return {"ok": is_ok} | tested | own
+    return {"ok": is_ok, "verdict": result["verdict"]} | result | own
+
+
+def list_left_out(head: Side) -> list[str]:
+    """Returns the scorer's files that HEAD changes."""
+    return [name for name, source in head.replaced.items() if source]
+
+
+def describe_withheld(checkout: Path, side: Side) -> str:
+    """Names the user's ignored files that a side's runs lack; "" if there are none."""
+    if not (names := sides.list_withheld(checkout, side)):
+        return ""
+    return (
+        f"runs lack the ignored {', '.join(names[:8])}; list inputs under `data` in "
+        f"{side.program.path.name}, or build them by `setup`"
+    )
+
+
+def list_warnings(
+    checkout: Path, clone: Path, trees: merge.Trees, pair: tuple[Side, Side]
+) -> list[str]:
+    """Returns the ways in which the trees may not have run as the user meant."""
+    base, head = pair
+    warnings = [describe_withheld(checkout, base)]
+    if trees.is_ancestor:
+        warnings.append("BASE contains HEAD, so nothing was merged; HEAD ran as it is")
+    config = head.program.path.name
+    fields = head.program.fields
+    unchanged = [x for x in fields if fields[x] == base.program.fields.get(x)]
+    lines = working_tree.compare_lines(
+        lambda argv: merge.run_git(clone, *argv), trees.base, trees.merged
+    )
+    for name, file in overridden_edits.find_overridden(unchanged, lines).items():
+        warnings.append(
+            f"{file} seems to change the default of {name}, but runs receive "
+            f"{name}={fields[name]}; change it under [fields] in {config}"
+        )
+    return [warning for warning in warnings if warning]

@@ -5,9 +5,7 @@ from typing import Any
 
 Json = dict[str, Any]
 NO_DIFFERENCE = "no difference"
-"""The verdict on a change that cannot affect a run."""
-BASE_FAILED = "base failed"
-"""The verdict if only HEAD runs, so that there is nothing to compare it with."""
+"""The verdict if both trees have identical results on the first seeds."""
 _MARKDOWN_SYNTAX = re.compile(r"[\\`*_\[\]<>|~&$@#]")
 
 
@@ -15,11 +13,11 @@ def format_text(result: Json) -> str:
     """Returns the lines for a terminal, without the warnings."""
     lines = _list_notes(result)
     for name, score in _list_scores(result):
-        lines.append(f"{name}: {result['metric']} {score}" if score else name)
+        lines.append(f"{name}: {result['metric']} {score}")
     lines += _describe_test(result)
-    lines.append(
-        f"verdict: {result['verdict']}; alpha left: {result['alpha_left']:.3g}"
-    )
+    lines.append(f"verdict: {result['verdict']}")
+    if result["alpha_left"] is not None:
+        lines[-1] += f"; alpha left: {result['alpha_left']:.3g}"
     return "\n".join(lines)
 
 
@@ -29,7 +27,7 @@ def format_markdown(result: Json) -> str:
     lines = [f"### {metric}: {result['verdict']}", ""]
     lines += [f"| Code | {metric} |", "|---|--:|"]
     for name, score in _list_scores(result):
-        lines.append(f"| {name} | {score or 'not tested'} |")
+        lines.append(f"| {name} | {score} |")
     notes = _describe_test(result) + _list_notes(result)
     notes += [f"warning: {warning}" for warning in result["warnings"]]
     lines.append("")
@@ -43,29 +41,23 @@ def format_markdown_error(message: str) -> str:
 
 
 def _list_scores(result: Json) -> list[tuple[str, str]]:
-    """Returns the name of each tree and its score, which is "" without a test."""
+    """Returns the name of each tree and its score."""
     names = {side: f"{side} {result[side]['commit'][:8]}" for side in ("base", "head")}
     if result["merged"]:
         names["head"] += f" merged into base, tree {result['trees']['head'][:8]}"
-    if result["verdict"] in (NO_DIFFERENCE, BASE_FAILED):
-        return [(name, "") for name in names.values()]
     return [(name, _format_number(result[x]["score"])) for x, name in names.items()]
 
 
 def _list_notes(result: Json) -> list[str]:
     notes = [f"HEAD ran with its own {k}={v}" for k, v in result["settings"].items()]
-    # Of the program's TOML file, runs do get the settings.
-    left_out = [x for x in result["left_out"] if not (notes and x.endswith(".toml"))]
-    if left_out:
-        notes.insert(0, f"runs do not get HEAD's {', '.join(left_out)}")
+    if result["left_out"]:
+        notes.insert(0, f"HEAD was scored with BASE's {', '.join(result['left_out'])}")
     return notes
 
 
 def _describe_test(result: Json) -> list[str]:
     if result["verdict"] == NO_DIFFERENCE:
-        return ["nothing that a run can see differs, so nothing was tested"]
-    if result["verdict"] == BASE_FAILED:
-        return ["only HEAD runs, so nothing was tested"]
+        return [f"the results of the first {len(result['seeds'])} seeds are identical"]
     low, high = result["interval"]
     lines = [
         f"difference {_format_number(result['difference'])}, "
@@ -77,12 +69,10 @@ def _describe_test(result: Json) -> list[str]:
         more = 4 * len(result["seeds"])
         lines[-1] += (
             "; most of the noise is from the seeds. A new test with --seeds "
-            f"{more} would narrow the interval, and spend alpha again"
+            f"{more} would narrow the interval"
         )
     elif result["short_of"] == "holdout":
         lines[-1] += "; most of the noise is from the holdout, so add rows, not seeds"
-    elif result["interval"] == [0, 0]:
-        lines[-1] += "; the results are identical on each of them"
     return lines
 
 

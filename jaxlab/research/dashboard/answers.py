@@ -126,7 +126,7 @@ def describe_verdict(
         evidence = "the runs give no confidence interval"
     else:
         evidence = (
-            f"{estimate} {verdict.mean:+.3g}, {100 * verdict.level:.4g} % interval "
+            f"{estimate} {verdict.mean:+.3g}, {100 * verdict.level:.6g} % interval "
             f"{verdict.low:+.3g} to {verdict.high:+.3g}, {verdict.n} runs per arm"
         ).replace(" -", " −")
     if found == "equivalent":

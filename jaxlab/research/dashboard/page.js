@@ -8,6 +8,7 @@ let loop = null;       // the study's tries and tests
 let chosenTry = null;  // null: follow the incumbent
 let diffKey = null;    // the try whose diff is shown or requested
 let chosenPlan = null; // null: follow the latest plan that has runs
+let isSending = false;
 const drawnFrom = new Map();
 
 // Fills an element if its data changed. Redrawing would drop focus, input and selection.
@@ -107,7 +108,7 @@ function replyForm(prompt, labels, target = "") {
   const form = element("form", "", input, ...Object.entries(labels).map(([command, label]) => {
     const button = element("button", command, label);
     button.type = command === "say" ? "submit" : "button";  // Enter must not approve
-    button.onclick = () => send(command, input, target);
+    button.onclick = (event) => event.detail > 1 || send(command, input, target);
     return button;
   }));
   form.onsubmit = (event) => event.preventDefault();
@@ -219,8 +220,8 @@ function showTimeline(study) {
   byId("timeline").prepend(...added.map(timelineEntry).reverse());
   byId("messages").hidden = !study.said.length;
   update("said", study.said, () => study.said.map((message) => element("details", "entry",
-    element("summary", "", element("span", "", message.text), element("i", "quiet", message.answer ? "read" : "unread")),
-    element("pre", "", message.answer.replaceAll(" — ", "\n")))));
+    element("summary", "", element("span", "", message.text), element("i", "quiet", message.state)),
+    element("pre", "", message.answers.join("\n")))));
   const findings = Object.entries(study.findings);
   byId("checks").hidden = !findings.length;
   setList("findings", findings.map(([gate, lines]) => `${gate}: ${lines.join("; ")}`));
@@ -352,7 +353,7 @@ function drawScores() {
 const describeData = (test) => test.data || "on fresh seeds";
 
 function describeDifference(test) {
-  const level = test.level ? `${formatNumber(100 * test.level, 4)} % ` : "";
+  const level = test.level ? `${formatNumber(100 * test.level, 6)} % ` : "";
   const interval = test.interval.includes(null) ? ""
     : `, ${level}interval ${test.interval.map(formatSigned).join(" to ")}`;
   return `${loop.metric} ${formatSigned(test.difference)}${interval}`;
@@ -491,6 +492,13 @@ function showCurrentVerb(study) {
 
 function showPaper(study) {
   byId("publication").hidden = !study.paper && study.led_by !== "agents";
+  const files = study.paper ? ["paper", ...study.has_supplement ? ["supplement"] : []] : [];
+  const outdated = study.paper ? study.outdated : [];
+  update("paper-notes", [files, outdated], () => [
+    ...outdated.slice(0, 1).map((change) =>
+      element("div", "card warning", `This paper is outdated: ${change}. Write it again.`)),
+    paragraph(...files.flatMap((name) => [
+      Object.assign(element("a", "", `${name}.pdf`), {href: `/${name}.pdf`, target: "_blank"}), " "]))]);
   if (!study.paper || study.paper === paperVersion) return;
   paperVersion = study.paper;
   const frame = document.createElement("iframe");
@@ -534,25 +542,29 @@ function render(study) {
   showTimeline(study);
 }
 
-async function send(command, input, target = "") {
-  const text = input.value.trim();
-  if (command === "say" && !text) return;
+// Sends one command at a time, with the text of `input` if there is one.
+async function send(command, input = null, target = "") {
+  const text = input ? input.value.trim() : "";
+  if (isSending || (command === "say" && !text)) return;
+  isSending = true;
   const reply = await fetch("/message", {
     method: "POST",
     headers: {"content-type": "application/json"},
     body: JSON.stringify({command, text, target}),
-  });
-  byId("sent").textContent = reply.ok ? `sent: ${command} ${target} ${text}`
-                                    : `not sent: ${await reply.text()}`;
-  if (reply.ok) input.value = "";
+  }).catch(() => null);
+  isSending = false;
+  if (reply?.ok && input) input.value = "";
+  byId("sent").textContent = reply?.ok ? `sent: ${command} ${target} ${text}`
+    : `not sent: ${reply ? await reply.text() : "the server does not answer"}`;
 }
 
 byId("box").addEventListener("submit", (event) => {
   event.preventDefault();
   send("say", byId("text"));
 });
+// `detail` counts the clicks of a double click.
 for (const button of document.querySelectorAll("[data-command]"))
-  button.onclick = () => send(button.dataset.command, byId("text"));
+  button.onclick = (event) => event.detail > 1 || send(button.dataset.command);
 
 const source = new EventSource("/events");
 source.onmessage = (event) => render(JSON.parse(event.data));

@@ -17,11 +17,12 @@ from typing import TYPE_CHECKING, Any, get_args
 
 from jaxlab.errors import UserError
 from jaxlab.research import study
-from jaxlab.research.dashboard import answers, diffs, timeline, tries
+from jaxlab.research.dashboard import answers, diffs, messages, timeline, tries
 from jaxlab.research.manager import interventions
+from jaxlab.research.review import stored_paper
 from jaxlab.research.statistics.attempts import list_attempts
 from jaxlab.research.storage.journal import Event, JournalError, read_journal
-from jaxlab.research.storage.state import Study, fold_events
+from jaxlab.research.storage.state import fold_events
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.types import ToolError
 from jaxlab.system import logs, web
@@ -93,7 +94,7 @@ def make_app(workspace: str, token: str) -> "Starlette":
 
     async def paper(request: Request) -> Response:
         try:
-            body = Workspace(root.resolve()).read_bytes("paper/paper.pdf")
+            body = Workspace(root.resolve()).read_bytes(f"paper{request.url.path}")
         except ToolError as error:
             return Response(str(error), 404)
         return Response(body, media_type="application/pdf")
@@ -130,6 +131,7 @@ def make_app(workspace: str, token: str) -> "Starlette":
         Route("/diff/{n:int}", diff),
         Route("/entry/{i:int}", entry),
         Route("/paper.pdf", paper),
+        Route("/supplement.pdf", paper),
         Route("/message", message, methods=["POST"]),
     ]
     return web.create_app(routes, token)
@@ -144,16 +146,18 @@ def dashboard_state(root: Path) -> dict[str, Any]:
         return {"state": "edited", "question": str(error)}
     except UserError:
         return {"state": "not begun", "question": f"{root} has no study yet"}
+    if not events:
+        return {"state": "starting", "question": f"The study in {root} is starting"}
     ws = Workspace(root.resolve())
     current = fold_events(events)
     plan = None
     with contextlib.suppress(ToolError, KeyError, TypeError):
         plan = ws.read_json(f"plans/{(current.plan or {})['n']}.json")
     run_starts = {e.data["run"]: e.data for e in events if e.kind == "run_start"}
-    recent_runs = list(current.runs.items())[-40:]
+    is_running = status["state"] in ("running", "paused")
+    recent_runs = list(study.read_run_states(ws, current, is_running).items())[-40:]
     if status["led_by"] == "verbs":  # finished runs appear as tries and tests
-        is_running = status["state"] == "running"
-        recent_runs = [r for r in recent_runs if is_running and r[1] == "running"]
+        recent_runs = [run for run in recent_runs if run[1] == "running"]
     has_agents = status["led_by"] == "agents"
     plans = answers.summarize_plans(ws, events) if has_agents else []
     axes = {run: p["axis"] for p in plans for arm in p["arms"] for run in arm["runs"]}
@@ -179,7 +183,7 @@ def dashboard_state(root: Path) -> dict[str, Any]:
         "loop": loop,
         "plan": plan,
         "metric": metric,
-        "said": _list_messages(current, events),
+        "said": messages.list_messages(current, events),
         "sessions": [
             {"agent": s.agent, "task": s.task, "status": s.status, "turns": s.turns}
             for s in current.sessions.values()
@@ -195,19 +199,9 @@ def dashboard_state(root: Path) -> dict[str, Any]:
             for run, state in recent_runs
         },
         "paper": pdf.stat().st_mtime if pdf.is_file() else None,
+        "has_supplement": ws.exists("paper/supplement.pdf"),
+        "outdated": stored_paper.list_later_changes(events),
     }
-
-
-def _list_messages(current: Study, events: Sequence[Event]) -> list[dict[str, str]]:
-    """Returns the user's messages, each with the agents' replies."""
-    replies: dict[str, list[str]] = {}
-    for event in events:
-        if event.kind == "ack":
-            replies.setdefault(event.data["message"], []).append(event.data["decision"])
-    return [
-        {"id": r.id, "text": r.text, "answer": " — ".join(replies.get(r.id, ()))}
-        for r in current.remarks
-    ]
 
 
 def _list_approvals(

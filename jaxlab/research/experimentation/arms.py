@@ -10,6 +10,7 @@ import functools
 import json
 import os
 import re
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping, Sequence
@@ -42,9 +43,8 @@ from jaxlab.research.experimentation.fingerprint import (
     library_versions,
     program_fingerprint,
 )
-from jaxlab.research.experimentation.metric_parsers import OUTPUT
 from jaxlab.research.experimentation.program_schema import load_program
-from jaxlab.research.patching import outputs, patches, untracked
+from jaxlab.research.patching import copies, outputs, patches, untracked
 from jaxlab.research.storage.journal import canonical_json, hash_json
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import Resolution
@@ -160,7 +160,6 @@ def launch_spec(
     config: dict[str, Any],
     folder: Path,
     tree: Path | None = None,
-    is_isolated: bool = False,
 ) -> dict[str, Any]:
     """Returns the settings with which a worker launches one run of an arm.
 
@@ -175,71 +174,81 @@ def launch_spec(
         folder: the run's folder.
         tree: for an arm that has a model's patch and no snapshot, the read-only copy of
             the project with that patch.
-        is_isolated: whether the copy of a snapshot omits the user's ignored outputs.
     """
     program = dict(resolved.get("program", {}))
     if program and resolved.get("holdout"):
         program["score" if "score" in program else "words"] = program["holdout"]
     resolved = {**resolved, "program": program}
     inputs = []  # the paths that a sandbox lets the run read
+    shared = {}
     if "snapshot" in resolved:
         tree = folder / "tree"
-        inputs = _fill_tree(resolved, config, tree, is_isolated)
+        inputs, shared = _fill_tree(resolved, config, tree)
         if "code" in resolved:
             name = Path(resolved["code"]).relative_to(resolved["snapshot"]["tree"])
             resolved["code"] = str(tree / name)
     elif tree and "written" not in resolved:
         inputs = untracked.link_untracked(Path(resolved["change"]["root"]), tree)
+    elif program and "written" not in resolved:
+        shared = _copy_given(load_program(Path(program["file"])), folder / "tree")
     launch = _launch_in_copy(resolved, trainer, config, folder, tree, inputs)
     if program and tree and "change" in resolved and "snapshot" in resolved:
         launch["guarded"] = program_inputs.list_guarded(resolved, tree)
     if score := program.get("score"):
         if tree and launch["in_place"]:
-            launch["stored_outputs"] = program_inputs.list_stored_outputs(
-                resolved, tree
-            )
+            stored = program_inputs.list_stored_outputs(resolved, tree)
+            launch["replaced"] = dict.fromkeys(stored, "")
         scorer = {**resolved, "program": program | {"words": score}}
         code = None if "written" in resolved else tree  # that scorer is frozen
         launch["score"] = _launch_in_copy(scorer, trainer, config, folder, code, inputs)
     elif resolved.get("rescore"):
         launch |= _rescoring_spec(resolved, folder, tree)
-    if "rows" in program:
-        is_required = has_rows(resolved, program["metric"], "holdout" in resolved)
-        path = str(Path(launch["out"], program["rows"]))
-        launch["rows"] = {
-            "path": path,
-            "metric": program["metric"],
-            "required": is_required,
-        }
-        if "statistic" in program:
-            launch["rows"]["statistic"] = program["statistic"]
-    if launch.get("in_place") and launch["out"] != launch["cwd"]:
-        for key, name in (("reads", "metrics"), ("rows", "rows")):
-            if program.get(name, OUTPUT) != OUTPUT:
-                launch[key]["fallback"] = str(Path(launch["cwd"], program[name]))
-    return launch
+    if program:
+        needs_rows = has_rows(resolved, program["metric"], "holdout" in resolved)
+        launch |= program_commands.locate_results(launch, program, needs_rows)
+    return launch | {"shared": shared}
 
 
 def _fill_tree(
-    resolved: Mapping[str, Any], config: dict[str, Any], tree: Path, is_isolated: bool
-) -> list[Path]:
+    resolved: Mapping[str, Any], config: dict[str, Any], tree: Path
+) -> tuple[list[Path], copies.Shared]:
     """Fills `tree` with a run's copy of the snapshot, with the arm's patch and inputs.
 
-    Returns the paths outside `tree` that a sandbox must let the run read: the inputs
-    and the snapshot's repository. The other arguments are those of `launch_spec`.
+    Returns the paths outside `tree` that a sandbox must let the run read, and the
+    inputs that it shares. The other arguments are those of `launch_spec`.
     """
     snapshot = resolved["snapshot"]
     repository = snapshots.open_repository(Workspace(tree.parents[2]), snapshot)
     repository.check_out(config.get("patch", "none"), tree)
     root = Path(snapshot["root"])
-    inputs = [] if is_isolated and "code" not in resolved else [root]
-    if resolved["program"]:
-        repository.make_checkout(tree)
-        inputs += program_inputs.list_declared(resolved)
-    readable = untracked.copy_inputs(root, tree, inputs, "sandboxed" in resolved)
-    if resolved["program"] and "sandboxed" not in resolved:
-        virtualenvs.relink_environments(tree, untracked.list_inputs(root, inputs))
-    return [*readable, repository.path]
+    if not resolved["program"]:
+        # The trainer writes only to its run's folder, so it may read large files as
+        # they are.
+        names = untracked.list_inputs(root, [root] if "code" in resolved else [])
+        small = {name for name in names if untracked.can_copy(root / name)}
+        untracked.copy_inputs(root, tree, small)
+        return untracked.link_untracked(root, tree), {}
+    repository.make_checkout(tree)
+    names = untracked.list_inputs(root, program_inputs.list_declared(resolved))
+    shared = untracked.copy_inputs(root, tree, names, "sandboxed" in resolved)
+    untracked.create_output_folders(root, tree)
+    if "sandboxed" not in resolved:
+        virtualenvs.relink_environments(tree, names, tree)
+    environments = [
+        root / name for name in names if untracked.is_virtualenv(root / name)
+    ]
+    return [*map(Path, shared), *environments, repository.path], shared
+
+
+def _copy_given(program: program_schema.Program, tree: Path) -> copies.Shared:
+    """Fills the folder in which a program outside git runs."""
+    shutil.rmtree(tree, ignore_errors=True)
+    tree.mkdir(parents=True)
+    shared = {}
+    for name in program_files.list_given(program):
+        (tree / name).parent.mkdir(parents=True, exist_ok=True)
+        shared |= copies.copy_input((program.path.parent / name).resolve(), tree / name)
+    return shared
 
 
 def _rescoring_spec(
@@ -329,7 +338,8 @@ def _launch_in_copy(
         prefix = import_prefix(copy, searched, is_program=True)
         prefix += libraries.skip_uv_sync(words, folders)
         if not is_sandboxed:  # the sandbox lets it only read the user's environments
-            prefix += virtualenvs.redirect_variables(tree)
+            layers = virtualenvs.redirect_variables(os.environ, tree)
+            prefix += [f"{name}={value}" for name, value in layers.items()]
         readable += libraries.find_executables(words, folders)
         readable.append(root / "pyproject.toml")  # uv reads those around its project
         readable += [path for python in pythons for path in python.list_runtime_paths()]
@@ -368,10 +378,9 @@ def _launch_program(
     program_files.remove_stale_bytecode(loaded)
     program = program | {"file": str(file)}
     in_place = "hash" in project  # in a snapshot, it runs as it would by hand
-    launch = program_commands.program_launch_spec(program, config, folder, in_place)
-    launch |= {"links": {}, "in_place": in_place}
-    if not in_place and not program["cwd"]:
-        launch["links"] = program_files.input_links(loaded, live_folder)
+    work = None if in_place else folder / "tree"
+    launch = program_commands.program_launch_spec(program, config, folder, work)
+    launch["in_place"] = in_place
     data = [live_folder / path for path in program_files.data_paths(loaded)]
     return launch, data
 
@@ -451,7 +460,7 @@ def resolve_arm(arm: Arm, context: Context) -> dict[str, Any]:
         return resolved
     if snapshot := resolved.get("snapshot"):
         resolved["outputs"] = _list_outputs(resolved, snapshot, context)
-    elif context.format.isolates_runs or is_led_by_user(context.options):
+    else:
         resolved["outputs"] = None
     return resolved
 
@@ -496,6 +505,7 @@ def _resolve_in_copy(
             prefix = import_prefix(snapshot, searched, is_program=False)
     if is_program:
         resolved = _resolve_program(arm, path, added, is_verb)
+        # An earlier release's study may have found that its program needs this.
         if (snapshot or {}).get("out_is_cwd") or options.get("out_is_cwd"):
             resolved["program"]["out"] = "."
     else:

@@ -101,9 +101,7 @@ def propose_patch(
     of = of or _only_program(context)
     _, protected = find_project(context, of)
     root = locate_code(context, of)
-    is_editable = None
-    if context.format.protects_scorer:
-        is_editable = patches.editable(protected)
+    is_editable = patches.editable(protected)
     if patches.is_written(root):  # agents also know its files by their workspace paths
         edits = [
             edit | {"file": edit.get("file", "").removeprefix(f"{patches.WRITTEN}/")}
@@ -191,7 +189,7 @@ def _test_patch(
     patch_id: str,
     of: str,
     tests: list[str],
-    is_editable: Callable[[str], bool] | None,
+    is_editable: Callable[[str], bool],
 ) -> None:
     """Runs `tests` in a temporary, patched copy; raises `ToolError` if they fail."""
     # The tests run the model's code, so they get none of the user's `pass_env`.
@@ -221,8 +219,7 @@ def _only_program(context: Context) -> str:
     if context.workspace.exists(written_program.CONFIG):
         return written_program.CONFIG
     configs = context.options.get("configs", ())
-    is_default = context.format.shares_code and len(configs) == 1
-    return configs[0] if is_default and configs[0].endswith(".toml") else ""
+    return configs[0] if len(configs) == 1 and configs[0].endswith(".toml") else ""
 
 
 def find_project(context: Context, of: str) -> tuple[Path, tuple[str, ...]]:
@@ -244,9 +241,7 @@ def find_project(context: Context, of: str) -> tuple[Path, tuple[str, ...]]:
     root = Path(snapshot["root"]) if snapshot else patches.repository_root(path)
     folder = path.parent.relative_to(root)
     program = load_program(snapshots.locate(context, path))
-    measures = [*program.measures]
-    if context.format.protects_scorer:
-        measures += program_files.scoring_files(program)
+    measures = [*program.measures, *program_files.scoring_files(program)]
     protected = (str(folder / name) for name in measures)
     return root, (*patches.PACKAGE_RULES, str(path.relative_to(root)), *protected)
 

@@ -12,7 +12,7 @@ from typing import NamedTuple, TypedDict
 _UNITS = "step", "it", "update", "epoch", "token"
 """The units of an x-axis, from the most preferred."""
 _NAME = re.compile(
-    r"(?:(?:global|train|trainer|training|total|num|n)?[/_-])*"
+    r"(?:(?:global|train|trainer|training|total|num|n)?[/_ -])*"
     r"(step|it|update|epoch|token)(?:er|eration|r)?s?",
     re.IGNORECASE,
 )

@@ -7,14 +7,10 @@ from pathlib import Path
 from typing import Any
 
 from jaxlab.errors import ConfigError
+from jaxlab.research.experimentation.dotenv_files import SECRET
 
-SECRET = re.compile(
-    r"SECRET|PASSW|PASSPHRASE|CREDENTIAL|(KEYS?|TOKEN)(?![A-Z])"
-    r"|(?<![A-Z])(AUTH|COOKIE|PASS|PAT)(?![A-Z])",
-    re.IGNORECASE,
-)
-"""Matches the name of a secret: HF_TOKEN, but not TOKENIZERS_PARALLELISM."""
 SITE_FOLDERS = "site-packages", "dist-packages"
+USUAL_SOURCE_FOLDERS = [Path("."), Path("src")]
 _URL_WITH_PASSWORD = re.compile(r"://[^/\s:@]*:[^/\s@]+@")
 _GPU_VARIABLES = "CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"
 
@@ -102,25 +98,28 @@ def import_prefix(
             jaxlab's.
         is_program: False for jaxlab's trainer, which also gets `PYTHONSAFEPATH`.
     """
-    root = Path(snapshot["root"])
-    tree = Path(snapshot["tree"])
-    python_path = os.environ.get("PYTHONPATH", "")
-    inherited = [entry for entry in python_path.split(os.pathsep) if entry]
-    # An environment in the project's folder may belong to another Python.
-    sources = [x for x in searched if Path(x).name not in SITE_FOLDERS]
-    # Each folder of the project that Python searches is preceded by its copy.
-    copies = []
-    for entry in inherited + sources:
-        if not entry:
-            continue
-        path = Path(entry).resolve()
-        if path.is_relative_to(root):
-            copies.append(tree / path.relative_to(root))
-    copies += [tree, tree / "src"]
-    existing = [str(path) for path in copies if path.is_dir()]
-    search_path = os.pathsep.join(dict.fromkeys(existing + inherited))
-    prefix = ["env", f"PYTHONPATH={search_path}"]
+    folders = list_source_folders(Path(snapshot["root"]), searched)
+    prefix = prepend_imports(Path(snapshot["tree"]), folders + USUAL_SOURCE_FOLDERS)
     if not is_program:
         # The trainer starts in the working tree, which `python -m` would search first.
         prefix.append("PYTHONSAFEPATH=1")
     return prefix
+
+
+def list_source_folders(root: Path, searched: Sequence[str]) -> list[Path]:
+    """Returns the folders of a project that Python searches, relative to its root."""
+    # An environment in the project's folder may belong to another Python.
+    sources = [x for x in searched if Path(x).name not in SITE_FOLDERS]
+    paths = [Path(entry).resolve() for entry in _read_python_path() + sources if entry]
+    return [path.relative_to(root) for path in paths if path.is_relative_to(root)]
+
+
+def prepend_imports(tree: Path, folders: Sequence[Path]) -> list[str]:
+    """Returns the argv prefix with which Python searches a tree's folders first."""
+    existing = [str(tree / name) for name in folders if (tree / name).is_dir()]
+    entries = dict.fromkeys(existing + _read_python_path())
+    return ["env", f"PYTHONPATH={os.pathsep.join(entries)}"]
+
+
+def _read_python_path() -> list[str]:
+    return [x for x in os.environ.get("PYTHONPATH", "").split(os.pathsep) if x]

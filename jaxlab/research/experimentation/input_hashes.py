@@ -1,20 +1,19 @@
 """Hashes the inputs that git does not store, so that other data mean other runs.
 
 A run gets its own copy of small inputs, whose contents are hashed. It shares the others
-with the user, and the sizes and times of their files stand in for large contents.
+with other runs, and the sizes and times of their files stand in for their contents.
 """
 
 import functools
 import hashlib
-import os
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 
-from jaxlab.research.patching import untracked
+from jaxlab.research.experimentation import file_versions
+from jaxlab.research.patching import copies, untracked
 
 Hashes = dict[str, dict[str, str]]
 """The hash of each "copied" and of each "shared" input, by its path."""
-_CLUTTER = "__pycache__", ".git", ".locks", ".DS_Store", ".ipynb_checkpoints"
 _ENVIRONMENTS = "node_modules", ".egg-info"
 
 
@@ -36,29 +35,9 @@ def hash_inputs(root: Path, copied: Iterable[str], others: Iterable[Path]) -> Ha
 
 def hash_path(path: Path) -> str:
     """Hashes a file, or the names and files in a folder."""
-    is_small = untracked.can_copy(path)
-    sha = hashlib.sha256()
-    for file in _iter_files(path):
-        status = file.stat()
-        version = hash_file(file) if is_small else (status.st_size, status.st_mtime_ns)
-        sha.update(os.fsencode(f"{file.relative_to(path)}\0{version}\0"))
-    return sha.hexdigest()[:16]
-
-
-def _iter_files(path: Path) -> Iterator[Path]:
-    if path.is_file():
-        yield path
-    visited = set()
-    for folder, folders, names in os.walk(path, followlinks=True):
-        if (real := os.path.realpath(folder)) in visited:  # a link to an ancestor
-            folders.clear()
-            continue
-        visited.add(real)
-        folders[:] = sorted(name for name in folders if name not in _CLUTTER)
-        for name in sorted(names):
-            file = Path(folder, name)
-            if name not in _CLUTTER and file.suffix != ".lock" and file.is_file():
-                yield file
+    if not untracked.can_copy(path):
+        return file_versions.hash_times(path)
+    return file_versions.hash_versions(path, hash_file)
 
 
 def hash_file(path: Path) -> str:
@@ -67,7 +46,7 @@ def hash_file(path: Path) -> str:
     return _hash_version(path, status.st_size, status.st_ctime_ns)
 
 
-@functools.lru_cache(4 * untracked.MAX_COPY_FILES)
+@functools.lru_cache(4 * copies.MAX_FILES)
 def _hash_version(path: Path, size: int, ctime_ns: int) -> str:
     with path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()

@@ -83,15 +83,18 @@ def skip_uv_sync(words: Sequence[str], folders: Sequence[Path]) -> list[str]:
     return ["UV_NO_SYNC=1"] if is_shared or "--active" in words else []
 
 
-def find_executables(words: Sequence[str], folders: Sequence[Path]) -> list[Path]:
+def find_executables(
+    words: Sequence[str], folders: Sequence[Path], path: str | None = None
+) -> list[Path]:
     """Returns a command's executable and the Pythons that it may start.
 
     `folders` are its working directory, and then others that may hold a `.venv`.
+    `path` is its PATH; None: that of this process.
     """
 
     def locate(word: str) -> list[Path]:
-        path = shutil.which(folders[0] / word if "/" in word else word)
-        return [Path(path).absolute()] if path else []
+        found = shutil.which(folders[0] / word if "/" in word else word, path=path)
+        return [Path(found).absolute()] if found else []
 
     executables = locate(words[0])
     tokens = [*words, *" ".join(words).split()]  # as in `sh -c "python fit.py"`
@@ -101,16 +104,17 @@ def find_executables(words: Sequence[str], folders: Sequence[Path]) -> list[Path
     if words[0] not in pythons:  # a launcher such as uv, make or a shell script
         pythons = pythons or ["python", "python3"]
         pythons += [str(env / "bin/python") for env in _list_environments(folders)]
-    return executables + [path for python in pythons for path in locate(python)]
+    return executables + [found for python in pythons for found in locate(python)]
 
 
-def find_pythons(words: Sequence[str], folders: Sequence[Path]) -> list[Python]:
+def find_pythons(
+    words: Sequence[str], folders: Sequence[Path], path: str | None = None
+) -> list[Python]:
     """Returns the Pythons of `find_executables`; the last folder is the project."""
-    paths = find_executables(words, folders)
     return [
-        _probe(path, folders[-1], path.stat().st_mtime_ns)
-        for path in paths
-        if _PYTHON.fullmatch(path.name)
+        _probe(executable, folders[-1], executable.stat().st_mtime_ns)
+        for executable in find_executables(words, folders, path)
+        if _PYTHON.fullmatch(executable.name)
     ]
 
 

@@ -19,13 +19,13 @@ from typing import Any
 from jaxlab.research.experimentation import counters, printed_values
 from jaxlab.research.experimentation.printed_values import Ambiguous
 from jaxlab.system import parsing
-from jaxlab.system.parsing import Quantity, decode_text
+from jaxlab.system.parsing import decode_text
 
 OUTPUT = "output"
 """The `metrics` value that means: parse the program's output instead of a file."""
 READ_ERRORS = ValueError, OSError, RecursionError, OverflowError, csv.Error
-_BUDGET = re.compile(r"(.*[/_-])?(?<!time/)(step|token|epoch|iter|iteration)s?", re.I)
-_NOT_BUDGET = re.compile(r"warm|eval|log|save|per[_-]|loss|acc|\bm?s/|sec|decay", re.I)
+_BUDGET = re.compile(r"(.*[/_ -])?(?<!time/)(step|token|epoch|iter|iteration)s?", re.I)
+_NOT_BUDGET = re.compile(r"warm|eval|log|save|per[_ -]|loss|acc|\bm?s/|sec|decay", re.I)
 _BLANKS = None, "", "-", "NA", "N/A", "n/a", "#N/A", "None", "null", "NULL"
 _DELIMITERS = ",;\t|"
 
@@ -57,21 +57,16 @@ def parse_records(text: str, kind: str, metric: str = "") -> list[dict[str, Any]
         UnreadableMetricError: the last value of `metric` cannot be read whole.
         ValueError: the text has another format.
     """
-    return _parse_with_unit(text, kind, metric)[0]
-
-
-def _parse_with_unit(text: str, kind: str, metric: str) -> tuple[list[Fields], str]:
-    """Returns `parse_records`, and the unit in which `metric` is written."""
     rows = _read_fields(text, kind, metric)
     decimal = _find_decimal_mark(rows, kind, metric)
-    unit = _check_last_value(rows, kind, metric, decimal)
+    _check_last_value(rows, kind, metric, decimal)
     parsed = [_parse_fields(row, metric, decimal) for row in rows]
     if axis := _find_axis(text, kind, metric, parsed):
         scored = [numbers for numbers in parsed if metric in numbers]
         for numbers, position in zip(scored, axis.positions, strict=True):
             numbers[axis.name] = position
     numbered = enumerate(filter(None, parsed), start=1)
-    return [{"step": i} | numbers for i, numbers in numbered], unit
+    return [{"step": i} | numbers for i, numbers in numbered]
 
 
 def _find_axis(
@@ -118,12 +113,11 @@ def convert_metrics(
 ) -> str:
     """Converts a metrics file to JSON Lines; returns an error message, or "".
 
-    The first `offset` bytes belong to an earlier attempt and are skipped. If `metric`
-    has a unit, that is written to unit.txt beside `destination`.
+    The first `offset` bytes belong to an earlier attempt and are skipped.
     """
     try:
         text = decode_text(path.read_bytes()[offset:])
-        records, unit = _parse_with_unit(text, kind, metric)
+        records = parse_records(text, kind, metric)
     except FileNotFoundError:
         return f"it wrote no {path.name}"
     except UnreadableMetricError as error:
@@ -131,8 +125,6 @@ def convert_metrics(
     except READ_ERRORS as error:
         return f"its {path.name} cannot be read as {kind}: {error}"
     destination.write_text("".join(json.dumps(row) + "\n" for row in records))
-    if unit:
-        destination.with_name("unit.txt").write_text(unit, "utf-8")
     return ""
 
 
@@ -234,48 +226,39 @@ def _read_fields(text: str, kind: str, metric: str = "") -> list[Fields]:
     if kind == OUTPUT:
         return _read_output(text, metric)
     objects = iter_objects(text, kind, [metric] if metric else [])
-    rows = [dict(_flatten(row, "")) for row in objects]
-    if metric and not any(metric in row for row in rows):
-        _rename_metric(rows, metric)
-    return rows
+    return _rename_metric([dict(_flatten(row, "")) for row in objects], metric)
 
 
 def _read_output(text: str, metric: str) -> list[Fields]:
-    rows = []
-    lines = []
-    for line in parsing.split_terminal_lines(text):
-        printed, rest = printed_values.split_object(line)
-        rows.append(printed_values.find_pairs(rest) | dict(_flatten(printed, "")))
-        lines.append(rest)
-    patterns = printed_values.compile_pair_patterns(metric) if metric else []
-    for i, pattern in enumerate(patterns):
-        for row, line in zip(rows, lines, strict=True):
-            if (value := printed_values.find_value(pattern, line)) is not None:
-                row[metric] = value
-        if i > 0:
-            _rename_metric(rows, metric)
-        if any(_has_number(row.get(metric)) for row in rows):
-            break
+    lines = [*map(printed_values.split_object, parsing.split_terminal_lines(text))]
+    rows = [
+        printed_values.find_pairs(rest) | dict(_flatten(printed, ""))
+        for printed, rest in lines
+    ]
+    rows = _rename_metric(rows, metric)
+    if not metric or any(metric in row for row in rows):
+        return rows
+    # Prose has such pairs too, so they count only if the metric occurs in no other way.
+    spaced = [printed_values.find_pairs(rest, is_spaced=True) for _, rest in lines]
+    for row, pairs in zip(rows, _rename_metric(spaced, metric), strict=True):
+        if metric in pairs:
+            row[metric] = pairs[metric]
     return rows
 
 
-def _has_number(value: object) -> bool:
-    """Returns whether a value is more than a setting's word, as in `loss: none`."""
-    return bool(re.search(r"\d|nan|inf", str(value), re.IGNORECASE))
-
-
-def _rename_metric(rows: Sequence[Fields], metric: str) -> None:
-    """Gives the name `metric` to the fields that spell it differently."""
+def _rename_metric(rows: list[Fields], metric: str) -> list[Fields]:
+    """Gives the name `metric` to its other spellings, unless a row has it as it is."""
+    if not metric or any(metric in row for row in rows):
+        return rows
     wanted = normalize_name(metric)
     for row in rows:
         names = [name for name in row if normalize_name(name) == wanted]
         values = [row.pop(name) for name in names]
-        if metric in names:
-            row[metric] = values[names.index(metric)]
-        elif len(names) > 1:
+        if len(names) > 1:
             row[metric] = Ambiguous(", ".join(names), "several names fit `metric`")
         elif names:
             row[metric] = values[0]
+    return rows
 
 
 def _flatten(value: object, name: str) -> Iterator[tuple[str, Any]]:
@@ -299,32 +282,22 @@ def _find_decimal_mark(rows: Sequence[Fields], kind: str, metric: str) -> str:
 
 def _check_last_value(
     rows: Sequence[Fields], kind: str, metric: str, decimal: str
-) -> str:
-    """Returns the unit of the metric's last value; raises if that is no number."""
+) -> None:
+    """Raises `UnreadableMetricError` if the metric's last value is no number."""
     rows = [row for row in rows if metric in row]
     if kind != OUTPUT:
         rows = _drop_other_records(rows, metric)
     if not rows:
-        return ""
+        return
     last = rows[-1][metric]
     try:
-        unit = _parse_value(last, decimal).unit
+        _parse_value(last, decimal)
     except ValueError as error:
         text = last.text if isinstance(last, Ambiguous) else last
         raise UnreadableMetricError(
             f"its last {metric} is {text!r:.80}: {error}; write one plain number, "
             "such as 1234.5"
         ) from None
-    units = set()
-    for row in rows:
-        with contextlib.suppress(ValueError):
-            units.add(_parse_value(row[metric], decimal).unit)
-    if len(units - {""}) > 1:
-        raise UnreadableMetricError(
-            f"its {metric} has the units {' and '.join(sorted(units - {''}))}; "
-            "write it in one unit"
-        )
-    return unit
 
 
 def _drop_other_records(rows: list[Fields], metric: str) -> list[Fields]:
@@ -351,16 +324,16 @@ def _filled_names(row: Fields) -> set[str]:
     return {name for name, value in row.items() if value not in _BLANKS}
 
 
-def _parse_value(value: object, decimal: str) -> Quantity:
+def _parse_value(value: object, decimal: str) -> int | float:
     if isinstance(value, Ambiguous):
         raise ValueError(value.cause)
     if isinstance(value, list) and len(value) == 1:
         return _parse_value(value[0], decimal)
     if isinstance(value, str):
-        return parsing.parse_quantity(value, decimal)
+        return parsing.parse_number(value.removesuffix("%"), decimal)
     if isinstance(value, bool) or not isinstance(value, int | float):
         raise ValueError("it is not one number")
-    return Quantity(value)
+    return value
 
 
 def _parse_fields(row: Fields, metric: str = "", decimal: str = "") -> dict[str, Any]:
@@ -372,7 +345,7 @@ def _parse_fields(row: Fields, metric: str = "", decimal: str = "") -> dict[str,
             value = value.partition("/")[0]  # epoch 3/10 is epoch 3
             mark = "."  # a count has no decimals, so its comma separates thousands
         with contextlib.suppress(ValueError):
-            number = _parse_value(value, mark).value
+            number = _parse_value(value, mark)
             numbers[name] = (
                 number if math.isfinite(number) else _name_non_finite(number)
             )

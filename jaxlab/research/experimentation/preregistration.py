@@ -63,8 +63,7 @@ def register(context: Context, plan: Plan, why: str | None = None) -> Result:
     if plan.amends is None:
         plan = minimum_effect.apply_option(context, plan, plans)
     validate_plan(plan)
-    if context.format.keeps_min_effect:
-        minimum_effect.check_plan(plan)
+    minimum_effect.check_plan(plan)
     recorded = _recorded_plan(context, plan)
     body = recorded or _resolve_plan(context, plan)
     for n, other in plans.items():
@@ -125,8 +124,8 @@ def _recorded_plan(context: Context, plan: Plan) -> StoredPlan | None:
     fields = _proposed_fields(dataclasses.asdict(plan), plan)
     paths = sorted(Path(context.options["recorded"], "plans").glob("*.json"))
     bodies = [json.loads(path.read_text()) for path in paths]
-    if context.format.tracks_environment:  # two plans may differ in nothing else
-        bodies = [*runtime.list_recorded_plans(context), *bodies]
+    # Two plans may differ only in their environment, so this call's come first.
+    bodies = [*runtime.list_recorded_plans(context), *bodies]
     return next((body for body in bodies if _is_same_plan(fields, body)), None)
 
 
@@ -144,7 +143,7 @@ def _is_same_plan(fields: dict[str, Any], body: Any) -> bool:
 def _resolve_with_data(arm: Arm, context: Context) -> dict[str, Any]:
     """Resolves an arm, and hashes a program's data, which takes long if it is large."""
     resolved = resolve_arm(arm, context)
-    if "outputs" in resolved:
+    if "program" in resolved:
         resolved["data"] = program_inputs.hash_data(resolved)
     return resolved
 
@@ -184,11 +183,10 @@ def check_environment(context: Context, plan: StoredPlan) -> None:
         )
 
 
-def uses_holdout(context: Context, resolved: Mapping[str, Any], metric: str) -> bool:
+def uses_holdout(resolved: Mapping[str, Any], metric: str) -> bool:
     """Returns whether any test of these arms is scored by their `holdout` commands."""
     programs = [arm.get("program", {}) for arm in resolved.values()]
-    have_holdout = all("holdout" in x and x["metric"] == metric for x in programs)
-    return have_holdout and context.format.tests_on_holdout
+    return all("holdout" in x and x["metric"] == metric for x in programs)
 
 
 def _resolve_plan(context: Context, plan: Plan) -> StoredPlan:
@@ -197,20 +195,19 @@ def _resolve_plan(context: Context, plan: Plan) -> StoredPlan:
         for info in resolved.values():  # see `jaxlab.inference.scoring`
             if {"snapshot", "change"} <= set(info) and info["config"]["type"] == "Run":
                 info["rescore"] = True
-    if plan.comparisons and uses_holdout(context, resolved, plan.metric):
+    if plan.comparisons and uses_holdout(resolved, plan.metric):
         plan = dataclasses.replace(plan, holdout=plan.holdout or 1)  # see `register`
     for info in resolved.values() if plan.holdout else ():
         info |= {"holdout": True, "rescore": "program" not in info}
         info["data"] = {"holdout": info["data"]}  # so that the runs have other ids
     trainer = trainer_path(context.options)
     resolution: Resolution = {"trainer": str(trainer), "resolved": resolved}
-    if runtime.is_tracked(context):
-        resolution["environment"] = runtime.read_environment(context, resolution)
-        if projects := project_code.hash_projects(resolution):
-            resolution["projects"] = projects
+    resolution["environment"] = runtime.read_environment(context.options, resolution)
+    if projects := project_code.hash_projects(resolution):
+        resolution["projects"] = projects
     code = plan_code_hash(resolution)
     body: dict[str, Any] = dataclasses.asdict(plan) | resolution
-    for name in ("why", "holdout", "staged"):
+    for name in ("why", "holdout"):
         if body[name] is None:  # omitted, as in plans stored before the field existed
             del body[name]
     is_linear = {c.scale for c in plan.comparisons} == {"linear"} and plan.test == "t"
@@ -417,12 +414,12 @@ def amend_plan(
     refs = fields["based_on"]
     fields["based_on"] = tuple(_from_dict(Ref, r, "reference") for r in refs)
     has_one_look = len(old["looks"]) == 1 and "looks" not in changes
-    if has_one_look and context.format.moves_final_look:
+    if has_one_look:
         fields["looks"] = [len(fields["seeds"])]
     for name in ("seeds", "looks"):
         fields[name] = tuple(fields[name])
     fields |= {"amends": plan, "holdout": None}  # `register` decides on the holdout
-    if context.format.keeps_min_effect and fields["min_effect"] != old["min_effect"]:
+    if fields["min_effect"] != old["min_effect"]:
         fields["power"] = None  # it was the power to detect the old one
     if fields["comparisons"]:
         fields["alpha"] = changes.get("alpha")

@@ -1,6 +1,7 @@
 """Builds the commands that run a program with an arm's settings."""
 
 import re
+import shutil
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -12,8 +13,6 @@ from jaxlab.research.experimentation.metric_parsers import OUTPUT
 from jaxlab.research.experimentation.program_files import absolute_if_file, match_files
 from jaxlab.research.experimentation.program_schema import OUT_FOLDER, Program
 from jaxlab.research.types import Arm, ToolError
-
-_MISSING_FILE = re.compile("No such file|FileNotFoundError|does not exist|not found")
 
 
 def _find_switches(program: Program) -> dict[str, switches.Switch]:
@@ -147,40 +146,27 @@ def name_out_folder(program: Mapping[str, Any]) -> str:
     `cwd`. Otherwise it is ".", since a command without `{out}` may expect to find
     another command's files in its working directory.
 
-    The program's entry `out` takes precedence. It is set to "." when the baseline has
-    turned out to expect its files in the working directory too.
+    The program's entry `out`, which only an earlier release's studies have, takes
+    precedence.
     """
     commands = [program[key] for key in ("words", "score", "holdout") if key in program]
     is_used = all("out" in command_lines.list_placeholders(x) for x in commands)
     return program.get("out", OUT_FOLDER if is_used or program["cwd"] else ".")
 
 
-def may_need_out_as_cwd(resolved: Mapping[str, Any], error: str) -> bool:
-    """Returns whether a failed run might succeed with `{out}` as its working directory.
-
-    This is so if `error` reports a missing file, and `{out}` was a separate folder. In
-    earlier releases `{out}` was the working directory, so a program may write a file to
-    one of the two and read it from the other.
-    """
-    if not {"program", "snapshot"} <= resolved.keys() or resolved["program"]["cwd"]:
-        return False
-    has_own_folder = name_out_folder(resolved["program"]) != "."
-    return has_own_folder and bool(_MISSING_FILE.search(error))
-
-
 def program_launch_spec(
     program: Mapping[str, Any],
     config: Mapping[str, Any],
     folder: Path,
-    in_place: bool = False,
+    work: Path | None = None,
 ) -> dict[str, Any]:
     """Returns a run's `command`, `cwd`, `out` and `reads`.
 
-    The program writes to the run's `work/`, or `in_place` into the project.
+    `folder` is the run's. The program writes to `work`, or else into its project.
     """
     base = Path(program["file"]).parent
-    out = base / name_out_folder(program) if in_place else folder / "work"
-    cwd = base / program["cwd"] if in_place or program["cwd"] else out
+    out = work or base / name_out_folder(program)
+    cwd = base / program["cwd"] if not work or program["cwd"] else out
     values = {k: absolute_if_file(format_value(v), base) for k, v in config.items()}
     values["out"] = str(out)
 
@@ -202,3 +188,36 @@ def program_launch_spec(
             "metric": program["metric"],
         },
     }
+
+
+def locate_results(
+    launch: Mapping[str, Any], program: Mapping[str, Any], needs_rows: bool
+) -> dict[str, Any]:
+    """Returns the `reads` and the `rows` of a run with these launch settings."""
+    results = {"reads": dict(launch["reads"])}
+    if "rows" in program:
+        results["rows"] = {
+            "path": str(Path(launch["out"], program["rows"])),
+            "metric": program["metric"],
+            "statistic": program.get("statistic", "mean"),
+            "required": needs_rows,
+        }
+    if launch["in_place"] and launch["out"] != launch["cwd"]:
+        for key, name in (("reads", "metrics"), ("rows", "rows")):
+            if program.get(name, OUTPUT) != OUTPUT:
+                results[key]["fallback"] = str(Path(launch["cwd"], program[name]))
+    return results
+
+
+def link_work(work: Path, out: Path) -> None:
+    """Makes `work` an empty folder, or a link to `out` if the program writes there."""
+    if work.is_symlink():
+        work.unlink()
+    shutil.rmtree(work, ignore_errors=True)
+    if out == work:
+        work.mkdir(parents=True)
+    else:
+        if out.name == OUT_FOLDER:  # the user may have committed one
+            shutil.rmtree(out, ignore_errors=True)
+            out.mkdir()
+        work.symlink_to(out.relative_to(work.parent))

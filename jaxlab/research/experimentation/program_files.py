@@ -72,25 +72,19 @@ def data_paths(program: Program) -> list[Path]:
     return [Path(os.path.expanduser(name)) for name in names]
 
 
-def input_links(program: Program, live: Path) -> dict[str, str]:
-    """Returns the symbolic links that give a run's folder the program's files and data.
-
-    The keys are the links' paths within the run's folder, and the values are their
-    targets. `program` may have been loaded from a copy of the project; `live` is the
-    program's folder in the user's working tree.
-    """
+def list_given(program: Program) -> list[Path]:
+    """Returns the `files` and `data` beside a program outside git, by relative path."""
     base = program.path.parent
-    files = [f.relative_to(p) for p in {base, live} for f in match_files(program, p)]
-    links: dict[Path, Path] = {}
+    files = [file.relative_to(base) for file in match_files(program, base)]
+    names = []
     for name in sorted({*data_paths(program), *files}):
         inside = name.parts and not name.is_absolute() and ".." not in name.parts
         is_output = any(
             Path(p).is_relative_to(name) for p in (program.metrics, program.rows)
         )
-        is_linked = any(parent in links for parent in name.parents)
-        if inside and not is_output and not is_linked and (base / name).exists():
-            links[name] = base / name
-    return {str(name): str(target) for name, target in links.items()}
+        if inside and not is_output and (base / name).exists():
+            names.append(name)
+    return names
 
 
 def remove_stale_bytecode(program: Program) -> None:

@@ -16,7 +16,7 @@ from jaxlab.research.experimentation import (
     project_code,
     scorers,
 )
-from jaxlab.research.experimentation.program_schema import load_program
+from jaxlab.research.experimentation.program_schema import Program, load_program
 from jaxlab.research.patching import outputs, patches, untracked
 
 
@@ -24,7 +24,7 @@ def list_declared(resolved: Mapping[str, Any]) -> list[Path]:
     """Returns the inputs that an arm names, as paths in the user's working tree."""
     file = Path(resolved["program"]["file"])
     root, live = locate_project(resolved)
-    data = list_data(file, live)
+    data = list_data(load_program(file), live)
     patterns = resolved.get("outputs") or []
     declared = program_files.declared_inputs(
         load_program(file), live, resolved["config"]
@@ -37,18 +37,16 @@ def list_declared(resolved: Mapping[str, Any]) -> list[Path]:
     ]
 
 
-def list_data(file: Path, live: Path) -> list[Path]:
-    """Returns the `data` of the TOML `file`, whose folder in the project is `live`."""
-    return [
-        _normalize(live / path) for path in program_files.data_paths(load_program(file))
-    ]
+def list_data(program: Program, live: Path) -> list[Path]:
+    """Returns the `data` of a program whose folder in the project is `live`."""
+    return [_normalize(live / path) for path in program_files.data_paths(program)]
 
 
 def hash_data(resolved: Mapping[str, Any]) -> input_hashes.Hashes:
     """Hashes the inputs of an arm that the hash of its code does not cover."""
     file = Path(resolved["program"]["file"])
     root, live = locate_project(resolved)
-    data = list_data(file, live)
+    data = list_data(load_program(file), live)
     if "written" in resolved:
         return input_hashes.hash_inputs(live, [], data)
     if "snapshot" not in resolved:  # outside git, nothing is copied
@@ -95,7 +93,7 @@ def list_stored_outputs(resolved: Mapping[str, Any], tree: Path) -> list[str]:
     The program's data and the stores of experiment trackers are not listed.
     """
     root, live = locate_project(resolved)
-    data = list_data(Path(resolved["program"]["file"]), live)
+    data = list_data(load_program(Path(resolved["program"]["file"])), live)
     patterns = [
         pattern
         for pattern in resolved.get("outputs") or []

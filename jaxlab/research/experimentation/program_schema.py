@@ -12,9 +12,9 @@
     wall = 60
 
 A run starts in the TOML file's folder in its own copy of the project. Outside git, it
-starts in `{out}`, which has links to `files` and `data`. Arguments and fields that name
-a file next to the TOML file become absolute paths. `files` (default `*.py`) is relative
-to the TOML file, and * also matches "/".
+starts in `{out}`, which has copies of `files` and `data`. Arguments and fields that
+name a file next to the TOML file become absolute paths. `files` (default `*.py`) is
+relative to the TOML file, and * also matches "/".
 
 In git, `{out}` is the new folder `study_output` if all commands use it or there is a
 `cwd`, and otherwise the working directory. If the name under `metrics` or `rows` has a
@@ -84,6 +84,8 @@ class Program:
     """For true-or-false fields, the arguments for "on" and for "off"."""
     outputs: list[str] = dataclasses.field(default_factory=list)
     """Patterns of the files and folders that it writes, which are no part of a try."""
+    setup: str | list[str] = ""
+    """A command with which `compare` builds or installs each tree for its runs."""
     path: Path = Path()
     """The TOML file itself; this is none of its keys."""
 
@@ -154,7 +156,7 @@ def _check_type(name: str, key: str, value: object) -> None:
     elif key in ("fields", "limits", "switches"):
         is_valid = isinstance(value, dict)
         kind = f"a table, which starts with [{key}]"
-    elif key in ("command", "score", "holdout"):
+    elif key in ("command", "score", "holdout", "setup"):
         is_valid = is_valid or items <= {str, int, float}
     if not is_valid:
         raise ToolError(f"{name}: {key} is {kind}, not {reprlib.repr(value)}")
@@ -169,7 +171,7 @@ def _check_type(name: str, key: str, value: object) -> None:
 
 def _validate_arguments(program: Program) -> None:
     """Raises `ValueError` for a command, `flags` or `switches` that cannot work."""
-    for command in (program.command, program.score, program.holdout):
+    for command in (program.command, program.score, program.holdout, program.setup):
         operators = command_lines.SHELL_OPERATORS.intersection(str(command).split())
         if isinstance(command, str) and operators & {*split_command(command)}:
             raise ValueError(

@@ -181,19 +181,14 @@ def _read_numbers(records: Sequence[Fields], name: str) -> list[float]:
     # Only a comma leaves any doubt, and most files have none.
     mark = parsing.find_decimal_mark(cells) if any("," in x for x in cells) else ""
     numbers = []
-    units = set()
     for i, cell in enumerate(cells, 1):
         cell = {"true": "1", "false": "0"}.get(cell.lower(), cell)
         try:
-            number, unit = parsing.parse_quantity(cell, mark)
+            numbers.append(float(parsing.parse_number(cell.removesuffix("%"), mark)))
         except ValueError as error:
             raise ValueError(
                 f"row {i} has no number {name!r}, but {cell!r:.60}: {error}"
             ) from None
-        units.add(unit)
-        if len(units) > 1:
-            raise ValueError(f"row {i} has its {name} in another unit: {cell!r:.60}")
-        numbers.append(float(number))
     return numbers
 
 

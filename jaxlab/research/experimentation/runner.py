@@ -29,8 +29,8 @@ from jaxlab.research.experimentation import (
     preregistration,
     program_commands,
     program_inputs,
-    program_schema,
     ray_executor,
+    runtime,
     snapshots,
     worker,
 )
@@ -204,7 +204,7 @@ def run_plan(context: Context, plan: int) -> Result:
     Args:
         plan: the plan's number.
     """
-    return execute_plan(context, plan, retry=context.format.repeats_failed_runs)
+    return execute_plan(context, plan, retry=True)
 
 
 def execute_plan(context: Context, plan: int, retry: bool = False) -> Result:
@@ -213,12 +213,15 @@ def execute_plan(context: Context, plan: int, retry: bool = False) -> Result:
     done = True
     for k, n in enumerate(body["looks"]):
         requested = [item for item in preregistration.iter_runs(body) if item[0] < n]
+        is_new = analysis.seeds_complete(context.workspace, body) < n
         done = run_all(context, plan, body, requested)
         if done and retry and (runs := _find_sporadic(context.workspace, body)):
             archive_failures(context.workspace, runs)
             done = run_all(context, plan, body, requested)
         if not done:
             break
+        if is_new and "recorded" not in context.options:
+            runtime.check_libraries(context.options, body)
         verdicts = analysis.compute_verdicts(context.workspace, body)
         _record_look(context, plan, k, verdicts)
         if analysis.is_over(verdicts.values()):
@@ -354,9 +357,9 @@ def _review_run(
     unpatched program; `item` is the run's (seed index, arm, run id). The patterns of
     the run's outputs are recorded.
 
-    The snapshot is revised if it holds outputs of the user's own runs, or if the
-    program seems to need `{out}` as its working directory. In that case the plan's runs
-    whose end has not been recorded are cancelled, and `ToolError` is raised.
+    The snapshot is revised if it holds outputs of the user's own runs. In that case the
+    plan's runs whose end has not been recorded are cancelled, and `ToolError` is
+    raised.
     """
     _, arm, run = item
     resolved = plan["resolved"][arm]
@@ -368,23 +371,17 @@ def _review_run(
     if statuses.get(run) != "running":  # it is reused
         return
     workspace = context.workspace
-    failure = workspace.read_json(f"runs/{run}/result.json")["reason"]
-    has_score = "done" in statuses.values()
     patterns, leftovers = snapshots.find_outputs(context, resolved, [run])
-    reason = ""
     if leftovers:
         snapshots.revise(workspace, snapshot, leftovers)
-        reason = (
-            f"the program writes {leftovers[0]}, so it runs again without your copy; "
-            "list such files under `outputs` to save a run"
-        )
-    elif not has_score and program_commands.may_need_out_as_cwd(resolved, failure):
-        snapshots.revise(workspace, snapshot, [], out_is_cwd=True)
-        reason = f"{failure}; it runs again, in the folder {{out}}"
     if patterns:
         context.record("outputs", n=0, root=snapshot["root"], patterns=patterns)
-    if not reason:
+    if not leftovers:
         return
+    reason = (
+        f"the program writes {leftovers[0]}, so it runs again without your copy; "
+        "list such files under `outputs` to save a run"
+    )
     logger.info(reason)
     for _, _, other in preregistration.iter_runs(plan):
         if statuses.get(other) == "running":
@@ -489,35 +486,39 @@ def prepare_run(
         )
     if not is_recorded:
         _check_data(context, resolved)
-    spec = {
-        "run_id": folder.name,
+    limits = resolved.get("limits", {}) | plan["limits"]
+    spec = describe_worker(context.options, folder.name, limits, gpus) | {
         "spec_hash": hash_json({"config": config, "data": resolved["data"]}),
         "code_hash": plan["code_hash"],
         "config": config,
         "data": resolved["data"],
-        "limits": preregistration.LIMITS | resolved.get("limits", {}) | plan["limits"],
-        "keep_checkpoints": bool(context.options.get("keep_checkpoints")),
-        "env": {"host": platform.node(), "python": platform.python_version()},
-        "gpus": gpus,
-        "variables": environment.gpu_memory_variables(context.options),
-        "secrets": environment.passed_secrets(context.options),
     }
     if not is_recorded:  # a recorded run's project need not exist
-        spec |= arms.launch_spec(
-            resolved,
-            Path(plan["trainer"]),
-            config,
-            folder,
-            tree,
-            context.format.isolates_runs or not arms.is_led_by_user(context.options),
-        )
+        spec |= arms.launch_spec(resolved, Path(plan["trainer"]), config, folder, tree)
     if spec.get("sandboxed"):  # a model's code receives no secrets
         spec["unset"] = environment.passed_secrets(context.options)
     if "reads" in spec:  # an interrupted external program restarts from scratch
-        _reset_work(folder / "work", Path(spec.get("out", folder / "work")))
+        work = folder / "work"
+        program_commands.link_work(work, Path(spec.get("out", work)))
     trainer_config = {k: v for k, v in config.items() if k != "patch"}
     workspace.write_json(f"{name}/run.json", trainer_config, redact=False)
     return spec
+
+
+def describe_worker(
+    options: dict[str, Any], run: str, limits: dict[str, Any], gpus: dict[str, str]
+) -> dict[str, Any]:
+    """Returns the part of a worker's spec that does not depend on its program."""
+    return {
+        "run_id": run,
+        "limits": preregistration.LIMITS | limits,
+        "keep_checkpoints": bool(options.get("keep_checkpoints")),
+        "env": {"host": platform.node(), "python": platform.python_version()},
+        "gpus": gpus,
+        "variables": environment.gpu_memory_variables(options),
+        "secrets": environment.passed_secrets(options),
+        "configs": options.get("configs", []),
+    }
 
 
 def _check_out_snapshot(context: Context, resolved: dict[str, Any]) -> dict[str, Any]:
@@ -536,10 +537,7 @@ def _check_out_snapshot(context: Context, resolved: dict[str, Any]) -> dict[str,
 
 
 def _check_data(context: Context, resolved: dict[str, Any]) -> None:
-    """Raises `ToolError` if a run would get other data than its plan names.
-
-    Shared inputs are not checked, since the plan's runs may have written to them.
-    """
+    """Raises `ToolError` if a run would get other data than its plan names."""
     planned = program_inputs.read_hashes(resolved)
     if planned is None or "snapshot" not in resolved:  # the latter copies nothing
         return
@@ -551,20 +549,6 @@ def _check_data(context: Context, resolved: dict[str, Any]) -> None:
             + ("repeat the call" if is_verb else "amend the plan")
             + ", which repeats all its runs"
         )
-
-
-def _reset_work(work: Path, out: Path) -> None:
-    """Makes `work` an empty folder, or a link to `out` if the program writes there."""
-    if work.is_symlink():
-        work.unlink()
-    shutil.rmtree(work, ignore_errors=True)
-    if out == work:
-        work.mkdir(parents=True)
-    else:
-        if out.name == program_schema.OUT_FOLDER:  # the user may have committed one
-            shutil.rmtree(out, ignore_errors=True)
-            out.mkdir()
-        work.symlink_to(out.relative_to(work.parent))
 
 
 def record_late_ends(context: Context, runs: Sequence[str]) -> None:

@@ -3,8 +3,7 @@
 They are part of each run's id, so runs from two environments are never compared. A
 change of the `project_code` is reported in the same way.
 
-A plan stores each variable's name and a 32-bit hash, never its value. A library that
-changes while a run is in progress is not noticed for that run.
+A plan stores each variable's name and a 32-bit hash, never its value.
 """
 
 import hashlib
@@ -22,12 +21,12 @@ from jaxlab.research.experimentation import (
     project_code,
     snapshots,
 )
-from jaxlab.research.experimentation.arms import is_led_by_user
 from jaxlab.research.experimentation.program_inputs import locate_project
 from jaxlab.research.storage.journal import read_journal
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import Resolution, StoredPlan
 from jaxlab.research.tool import Context
+from jaxlab.research.types import ToolError
 from jaxlab.system.package import PACKAGE
 
 MAX_NAMED = 5
@@ -58,12 +57,7 @@ SESSION_VARIABLE = re.compile(
 library may read any of them."""
 
 
-def is_tracked(context: Context) -> bool:
-    """Returns whether new plans record their environment; no verb is ever replayed."""
-    return context.format.tracks_environment or is_led_by_user(context.options)
-
-
-def read_environment(context: Context, plan: Resolution) -> dict[str, str]:
+def read_environment(options: Mapping[str, Any], plan: Resolution) -> dict[str, str]:
     """Returns each library's version and each variable's hash, as a run gets them."""
     arms = plan["resolved"].values()
     executables = {pair for arm in arms for pair in _iter_executables(arm)}
@@ -72,7 +66,7 @@ def read_environment(context: Context, plan: Resolution) -> dict[str, str]:
         for name, version in libraries.iter_versions(executable, project):
             versions.setdefault(name, set()).add(version)
     joined = {name: " ".join(sorted(values)) for name, values in versions.items()}
-    return joined | _hash_variables(context.options)
+    return joined | _hash_variables(options)
 
 
 def _iter_executables(arm: Mapping[str, Any]) -> Iterator[tuple[Path, Path]]:
@@ -129,7 +123,7 @@ def list_changes(context: Context, plan: StoredPlan) -> list[str]:
         recorded = list_recorded_plans(context)
         return compare_plans(plan, recorded[-1]) if recorded else []
     current = plan.copy()
-    current["environment"] = read_environment(context, plan)
+    current["environment"] = read_environment(context.options, plan)
     if "projects" in plan:
         current["resolved"] = {
             name: snapshots.update_arm(context.workspace, arm)
@@ -137,6 +131,18 @@ def list_changes(context: Context, plan: StoredPlan) -> list[str]:
         }
         current["projects"] = project_code.hash_projects(current)
     return compare_plans(plan, current)
+
+
+def check_libraries(options: Mapping[str, Any], plan: Resolution) -> None:
+    """Raises `ToolError` if the user's packages have changed during a plan's runs."""
+    current = read_environment(options, plan)
+    changes = input_hashes.list_changes(plan.get("environment", current), current)
+    if changes := [name for name in changes if name.startswith("the library ")]:
+        raise ToolError(
+            f"{format_changes(changes)} changed in your environment during a run; if "
+            "the program installs packages, let it name the Python as `python` or "
+            "`.venv/bin/python`, and not by an absolute path. Then repeat the call"
+        )
 
 
 def list_recorded_plans(context: Context) -> list[StoredPlan]:

@@ -58,7 +58,7 @@ def store(repository: Repository, root: Path, file: Path, known: Sequence[str]) 
     """
     leftovers = []
     if file.suffix == ".toml":
-        data = program_inputs.list_data(file, file.parent)
+        data = program_inputs.list_data(load_program(file), file.parent)
         leftovers = _select_leftovers(patches.project_files(root), known, root, data)
     working_tree.commit_baseline(repository, root, set(leftovers))
     return _hash_code(repository, root)
@@ -181,7 +181,7 @@ def find_outputs(
     if all(outputs.find_output(name, known) for name in written):
         return NewOutputs([], [])
     file = Path(resolved["program"]["file"])
-    data = program_inputs.list_data(file, live)
+    data = program_inputs.list_data(load_program(file), live)
     stored = open_repository(context.workspace, resolved["snapshot"]).read_tree(BASE)
     sources = working_tree.list_tracked(root) or set(stored)
     sources |= {name for name in stored if name.endswith(outputs.SCRIPTS)}
@@ -193,14 +193,8 @@ def find_outputs(
     return NewOutputs(patterns, _select_leftovers(given, patterns, root, data))
 
 
-def revise(
-    workspace: Workspace, snapshot: Snapshot, omitted: Sequence[str], **options: bool
-) -> None:
-    """Changes a snapshot of the built-in agents, and gives the snapshot a new hash.
-
-    The files in `omitted` are removed from it. `options`, such as `out_is_cwd`, are
-    stored with the snapshot and apply to its runs.
-    """
+def revise(workspace: Workspace, snapshot: Snapshot, omitted: Sequence[str]) -> None:
+    """Removes files from a snapshot of the built-in agents, and gives it a new hash."""
     repository = open_repository(workspace, snapshot)
     entries = repository.read_tree(BASE)
     ignored = [name for name in omitted if name not in entries]
@@ -208,9 +202,9 @@ def revise(
     repository.git(["update-ref", BASE, tree])
     shutil.rmtree(repository.ensure_tree("none", []))
     patches.remove_trees(workspace)
-    record = json.loads(repository.path.with_name(_RECORD).read_text()) | options
+    record = json.loads(repository.path.with_name(_RECORD).read_text())
     code = _hash_code(repository, Path(record["root"]))
-    if ignored or "out_is_cwd" in record or code == record["hash"]:
+    if ignored or code == record["hash"]:
         code = hash_json([record["hash"], code])  # the files alone do not show it
     record["hash"] = code
     _write(workspace, record)

@@ -11,7 +11,8 @@ import os
 import re
 import shlex
 import shutil
-from collections.abc import Iterable
+import subprocess
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from jaxlab.research.patching import untracked
@@ -25,41 +26,63 @@ _MAX_SCRIPT_BYTES = 2**16
 _MAX_SHEBANG_BYTES = 127
 
 
-def relink_environments(tree: Path, names: Iterable[str]) -> None:
-    """Points the links to environments among the inputs `names` of a copy to layers."""
+def relink_environments(tree: Path, names: Iterable[str], owner: Path) -> None:
+    """Points the links to environments among the inputs `names` of a copy to layers.
+
+    Here and below, the layers are created in the folder `owner`.
+    """
     for link in (tree / name for name in names):
         is_outside = not link.resolve().is_relative_to(tree.resolve())
         if link.is_symlink() and is_outside and untracked.is_virtualenv(link):
-            layer = _ensure_layer(link.readlink(), tree)
+            layer = _ensure_layer(link.readlink(), owner)
             link.unlink()
             link.symlink_to(layer)
 
 
-def redirect_variables(tree: Path) -> list[str]:
-    """Returns NAME=VALUE for each variable that must name a layer in `tree`."""
-    assignments = []
+def redirect_variables(variables: Mapping[str, str], owner: Path) -> dict[str, str]:
+    """Returns those of some variables that name an environment, with its layer."""
+    redirected = {}
     for name in _VARIABLES:
-        entries = os.environ.get(name, "").split(os.pathsep)
-        redirected = [_redirect_path(entry, tree) for entry in entries]
-        if redirected != entries:
-            assignments.append(f"{name}={os.pathsep.join(redirected)}")
-    return assignments
+        old = variables.get(name, "").split(os.pathsep)
+        new = [redirect_path(entry, owner) for entry in old]
+        if new != old:
+            redirected[name] = os.pathsep.join(new)
+    return redirected
 
 
-def _redirect_path(entry: str, tree: Path) -> str:
-    """Returns the layer's path for an environment or its `bin`; others stay."""
-    path = Path(entry)
-    env = path.parent if path.name == "bin" else path
-    # A relative path leads into the copy.
-    if not path.is_absolute() or not untracked.is_virtualenv(env):
-        return entry
-    return str(_ensure_layer(env, tree) / path.relative_to(env))
+def redirect_path(text: str, owner: Path) -> str:
+    """Returns the layer's path for an environment, its `bin`, or a program in that."""
+    path = Path(text)
+    if not path.is_absolute() or path.is_relative_to(owner):  # it is the copy's own
+        return text
+    for env in (path, *path.parents[:2]):
+        is_program = path.relative_to(env).parts[:1] in ((), ("bin",))
+        if is_program and untracked.is_virtualenv(env):
+            return str(_ensure_layer(env, owner) / path.relative_to(env))
+    return text
 
 
-def _ensure_layer(env: Path, tree: Path) -> Path:
+def create_layer(python: Path, scripts: Path, owner: Path) -> Path:
+    """Returns a new layer over a Python that is in no virtual environment.
+
+    `scripts` is the folder of its programs, such as `pip`, which the layer also gets.
+    """
+    layer = owner / _LAYERS / "system"
+    command = [python, "-m", "venv", "--system-site-packages", "--without-pip", layer]
+    subprocess.run(command, check=True)
+    for path in filter(_is_small, scripts.iterdir()):
+        text = path.read_bytes() if os.access(path, os.R_OK) else b""
+        is_script = text.startswith(b"#!%b/python" % os.fsencode(scripts))
+        if is_script and not (copy := layer / "bin" / path.name).exists():
+            copy.write_bytes(_relocate_script(text, scripts, layer / "bin"))
+            shutil.copymode(path, copy)
+    return layer
+
+
+def _ensure_layer(env: Path, owner: Path) -> Path:
     """Returns the layer over an environment, and creates it if it is missing."""
     real = env.resolve()
-    layer = tree / _LAYERS / hashlib.sha256(os.fsencode(real)).hexdigest()[:8]
+    layer = owner / _LAYERS / hashlib.sha256(os.fsencode(real)).hexdigest()[:8]
     if not layer.exists():
         layer.mkdir(parents=True)
         _fill_folder(real, layer, env, layer)

@@ -2,11 +2,11 @@
 
 It is started as `python -I -S worker.py RUN_FOLDER` in its own session, so it outlives
 the driver and may import only the standard library. The folder's `spec.json` gives the
-command, limits, GPUs and `links` to inputs, and may give a second command, `score`,
+command, limits and GPUs, and may give a second command, `score`,
 whose metrics count instead. A program that runs `in_place`, in the folder's `tree`, may
-not change the `guarded` files; `outputs.json` lists those that it wrote, and
-`accessed.json` those that it read, if that is known. `result.json` is written
-atomically when the run and all processes that it started are over:
+change neither the `guarded` files nor the `shared` inputs; `outputs.json` lists the
+files that it wrote, and `accessed.json` those that it opened, if that is known.
+`result.json` is written atomically when the run and all its processes are over:
 
     status    done, failed, diverged, timeout or cancelled
     reason    one line, for any status but done
@@ -34,7 +34,8 @@ import subprocess
 import sys
 import time
 import types
-from collections.abc import Callable, Iterator
+import urllib.parse
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple, Protocol, runtime_checkable
 
@@ -44,7 +45,13 @@ if __name__ == "__main__":
         _package = sys.modules[f"jaxlab{_name}"] = types.ModuleType(f"jaxlab{_name}")
         _package.__path__ = [str(Path(__file__).parents[2].joinpath(*_name.split(".")))]
 
-from jaxlab.research.experimentation import metric_parsers, row_files
+from jaxlab.research.experimentation import (
+    dotenv_files,
+    file_versions,
+    metric_parsers,
+    opened_files,
+    row_files,
+)
 
 GRACE_SECONDS = 10.0  # seconds between SIGTERM, on which a trainer saves, and SIGKILL
 _PR_SET_PDEATHSIG = 1
@@ -105,10 +112,7 @@ class _StageRunner:
         os.environ["PWD"] = stage["cwd"]
         apply_limits = functools.partial(_apply_limits, self._limits)
         try:
-            with (
-                _linked(self._folder / "work", stage.get("links", {})),
-                open(self._folder / "stdout.log", "ab") as log,
-            ):
+            with open(self._folder / "stdout.log", "ab") as log:
                 log_offset = log.tell()
                 child = start(stage["command"], stage["cwd"], log, apply_limits)
                 verdict = self._watch(child)
@@ -157,11 +161,14 @@ def main(folder: Path, start: Callable[..., Any] = start) -> None:
     (folder / "accessed.json").unlink(missing_ok=True)  # of an interrupted attempt
     _remove_metrics(folder, spec)  # the project may hold those of an earlier run
     copied_files = _list_files(folder / "tree")
-    watched = _clear_access_times(copied_files)
+    watch = opened_files.Watch([path for path, _ in copied_files])
     guarded = {name: _read_version(name) for name in spec.get("guarded", ())}
-    stored = {name: _read_version(name) for name in spec.get("stored_outputs", ())}
+    replaced = spec.get("replaced", {})
+    originals = {name: _read_version(name) for name in replaced}
     extra: dict[str, Any] = {}
 
+    if "score" not in spec:
+        _replace_unchanged(replaced, originals)
     stage = runner.run(spec, start)
     # Read before scoring, which replaces the program's own metrics.
     if reads and reads["metric"]:
@@ -172,14 +179,15 @@ def main(folder: Path, start: Callable[..., Any] = start) -> None:
     is_scored = "score" in spec and stage.rc == 0 and not verdict and not signals
     if is_scored:
         _remove_metrics(folder, spec)
-        _remove_stale(stored)
+        _replace_unchanged(replaced, originals)
         # The caller's `start` may be one that can only fork a trainer.
         stage = runner.run(spec["score"], _start_process)
         verdict = stage.verdict
+    verdict = _check_shared(spec.get("shared", {})) or verdict
     if signals:
         verdict = "cancelled", f"stopped by {signal.Signals(signals[0]).name}"
     usage = resource.getrusage(resource.RUSAGE_CHILDREN)
-    if accessed := _list_accessed(folder / "tree", watched):
+    if accessed := _list_accessed(folder / "tree", watch.finish()):
         (folder / "accessed.json").write_text(json.dumps(accessed))
 
     metrics_status = None
@@ -268,34 +276,11 @@ def _list_files(folder: Path) -> set[tuple[Path, int]]:
     return {(path, path.lstat().st_mtime_ns) for path in paths}
 
 
-def _clear_access_times(files: set[tuple[Path, int]]) -> list[Path]:
-    """Sets the access time of files to zero, and returns them; none if that fails.
-
-    A file system mounted with `relatime`, as is usual, then records the next read.
-    """
-    paths = {path: mtime for path, mtime in files if not path.is_symlink()}
-    try:
-        for path, mtime in paths.items():
-            os.utime(path, ns=(0, mtime))
-    except OSError:
+def _list_accessed(tree: Path, opened: list[Path]) -> list[str]:
+    """Returns the files that a run may depend on; none if that is unknown."""
+    if tree / ".git/index" in opened:  # a tracker's `git diff` opens every file
         return []
-    return list(paths)
-
-
-def _list_accessed(tree: Path, cleared: list[Path]) -> list[str]:
-    """Returns the files that a run has read or removed; none if that is unknown."""
-    read = []
-    removed = []
-    for path in cleared:
-        try:
-            if path.stat().st_atime_ns:
-                read.append(path)
-        except OSError:
-            removed.append(path)
-    # Some file systems record no reads, and a tracker's `git diff` reads every file.
-    if not read or tree / ".git/index" in read:
-        return []
-    return sorted(str(path.relative_to(tree)) for path in read + removed)
+    return sorted(str(path.relative_to(tree)) for path in opened)
 
 
 def _read_version(name: str) -> tuple[int, int] | None:
@@ -314,15 +299,29 @@ def _check_guarded(versions: dict[str, Any]) -> tuple[str, str] | None:
     return None
 
 
-def _remove_stale(versions: dict[str, Any]) -> None:
-    """Removes the old outputs that the training has not rewritten.
+def _check_shared(shared: dict[str, str]) -> tuple[str, str] | None:
+    """Returns the verdict on a run whose `shared` inputs have another version now."""
+    for name, version in shared.items():
+        if file_versions.hash_times(Path(name)) != version:
+            return "failed", (
+                f"a run wrote to {Path(name).name}, which is too large to copy for "
+                "each run; make the program write to another file or folder"
+            )
+    return None
 
-    The scorer could otherwise score those files. `versions` has each file's
-    `_read_version` from before the training.
+
+def _replace_unchanged(sources: dict[str, str], versions: dict[str, Any]) -> None:
+    """Gives the scorer other versions of the files that the training has not written.
+
+    A file whose source is "" is removed, as an old output must be. `versions` has each
+    file's `_read_version` from before the training.
     """
-    for name, version in versions.items():
-        if _read_version(name) == version:
+    for name, source in sources.items():
+        if _read_version(name) == versions[name]:
             Path(name).unlink(missing_ok=True)
+            if source:
+                Path(name).parent.mkdir(parents=True, exist_ok=True)
+                shutil.copy(source, name)
 
 
 def _list_matches(output: dict[str, Any]) -> list[Path]:
@@ -383,22 +382,32 @@ def _remove_unchanged(tree: Path, before: set[tuple[Path, int]]) -> list[str]:
 
 
 def redact_logs(folder: Path, spec: dict[str, Any]) -> None:
-    """Removes the values of the variables in the spec's `secrets` from a run's logs."""
-    values = [os.environ.get(name, "") for name in spec.get("secrets", ())]
-    values += re.findall(r"://[^/\s:@]*:([^/\s@]+)@", " ".join(values))  # passwords
-    forms = {
-        f
-        for v in values
-        if len(v) >= 4
-        for f in (v, json.dumps(v)[1:-1], repr(v)[1:-1])
-    }
-    for path, _ in _list_files(folder) if forms else ():
+    """Removes the secrets that a run was given from its logs."""
+    secrets = _list_secrets(spec)
+    for path, _ in _list_files(folder) if secrets else ():
         if path.suffix in (".log", ".out", ".err", ".txt") and not path.is_symlink():
-            body = original = path.read_bytes()
-            for form in sorted(forms, key=len, reverse=True):
-                body = body.replace(os.fsencode(form), b"[redacted]")
-            if body != original:
-                path.write_bytes(body)
+            text = os.fsdecode(path.read_bytes())
+            if (redacted := _redact(text, secrets)) != text:
+                path.write_bytes(os.fsencode(redacted))
+
+
+def _list_secrets(spec: dict[str, Any]) -> list[str]:
+    """Returns each form of the `secrets` and of those in `.env`, longest first."""
+    values = [os.environ.get(name, "") for name in spec.get("secrets", ())]
+    values += dotenv_files.list_secrets(spec.get("configs", ()))
+    values += re.findall(r"://[^/\s:@]*:([^/\s@]+)@", " ".join(values))  # passwords
+    forms = set()
+    for value in values:
+        if len(value) >= 4:
+            forms |= {value, json.dumps(value)[1:-1], repr(value)[1:-1]}
+            forms.add(urllib.parse.quote_plus(value, errors="replace"))
+    return sorted(forms, key=len, reverse=True)
+
+
+def _redact(text: str, secrets: list[str]) -> str:
+    for secret in secrets:
+        text = text.replace(secret, "[redacted]")
+    return text
 
 
 def _check_limits(
@@ -411,19 +420,6 @@ def _check_limits(
     if disk > limits["disk"]:
         return "failed", f"wrote more than {limits['disk']} bytes"
     return None
-
-
-@contextlib.contextmanager
-def _linked(work: Path, links: dict[str, str]) -> Iterator[None]:
-    """Keeps a symbolic link in `work` to each target, by name, during this block."""
-    for name, target in links.items():
-        _remove(work, Path(name))
-        (work / name).parent.mkdir(parents=True, exist_ok=True)
-        (work / name).symlink_to(target)
-    yield
-    for name in links:
-        if (work / name).is_symlink():
-            _remove(work, Path(name))
 
 
 def _remove(path: Path, name: Path) -> None:
@@ -477,7 +473,7 @@ def classify_exit(
             return "diverged", last
         if rc == -signal.SIGXCPU:
             return "failed", f"used more than {spec['limits']['cpu']:g} s of CPU"
-        if "links" in spec and ("No such file" in last or "Permission denied" in last):
+        if "out" in spec and ("No such file" in last or "Permission denied" in last):
             last += "; list the program's inputs under `data` in its TOML file"
         return "failed", f"exit code {rc}: {last}"
     return metrics_status or ("done", "")
@@ -500,10 +496,10 @@ def write_result(
     body = metrics.read_bytes() if metrics.exists() else b""
     result = extra | {
         "run_id": spec["run_id"],
-        "spec_hash": spec["spec_hash"],
-        "code_hash": spec["code_hash"],
+        "spec_hash": spec.get("spec_hash"),
+        "code_hash": spec.get("code_hash"),
         "status": status,
-        "reason": reason,
+        "reason": _redact(reason, _list_secrets(spec)),
         "rc": rc,
         "metrics": f"runs/{spec['run_id']}/metrics.jsonl",
         "metrics_sha256": hashlib.sha256(body).hexdigest(),

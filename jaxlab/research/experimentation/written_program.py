@@ -174,7 +174,9 @@ def launch_sandboxed(
     file = Path(program["file"])
     code = tree or file.parent
     program = {**program, "file": str(code / file.name)}
-    launch = program_commands.program_launch_spec(program, config, folder)
+    launch = program_commands.program_launch_spec(
+        program, config, folder, folder / "work"
+    )
     # Only jaxlab's interpreter is readable there. Without -s, the training could leave
     # a package in its home folder for the scorer to import.
     command = [sys.executable, "-s", *launch["command"][1:]]

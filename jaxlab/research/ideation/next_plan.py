@@ -16,7 +16,6 @@ from typing import Any
 
 import numpy as np
 
-from jaxlab.research.config_names import OPTION
 from jaxlab.research.experimentation import preregistration, runner, runtime
 from jaxlab.research.experimentation.arms import mentioned_files, plan_code_hash
 from jaxlab.research.ideation import cost_estimate
@@ -38,7 +37,6 @@ from jaxlab.research.storage.workspace import open_workspace
 from jaxlab.research.stored_plan import StoredArm, StoredPlan
 from jaxlab.research.tool import Context, Result, tool
 from jaxlab.research.types import BudgetSpent, NeedsHuman, ToolError
-from jaxlab.system.package import shipped_configs
 
 PILOT = cost_estimate.PILOT_SEEDS
 POWER = 0.9
@@ -126,8 +124,7 @@ def preview_plan(question: str, options: Mapping[str, Any]) -> dict[str, Any]:
     It starts no study and no run. Raises `NeedsHuman` if the question is rejected.
     """
     configs = [*options.get("configs", ()), *mentioned_files(question)]
-    options = {OPTION: list(shipped_configs()), **options}
-    options["configs"] = list(dict.fromkeys(configs))
+    options = {**options, "configs": list(dict.fromkeys(configs))}
     with tempfile.TemporaryDirectory() as folder:
         workspace = open_workspace(folder, create=True)
         with open_journal(workspace.root / "journal.jsonl") as journal:
@@ -187,7 +184,7 @@ def _propose_main(
         crashes = [
             f"{k} {v}" for k, v in failures.items() if not v.startswith("diverged")
         ]
-        if crashes and context.format.stops_after_crashes:  # no lower rate helps these
+        if crashes:  # no lower rate helps these
             why = f"too few runs ended well to compare anything; {crashes[0]}"
             return {"next": "none", "why": why}
         return _propose_lower_lr(context, experiment, n, pilot)
@@ -197,7 +194,7 @@ def _propose_main(
         reference = _best_arm(usable, experiment["direction"])
     fraction = SWEEP_ALPHA_FRACTION if experiment["kind"] == "sweep" else 1.0
     alpha = experiment["alpha"] * fraction
-    if preregistration.uses_holdout(context, pilot["resolved"], pilot["metric"]):
+    if preregistration.uses_holdout(pilot["resolved"], pilot["metric"]):
         # As `confirm` does, it leaves half for later tests on this holdout.
         remaining = preregistration.remaining_alpha(context)
         alpha = alpha_spending.default_alpha(max(remaining, alpha_spending.MIN_ALPHA))
@@ -402,9 +399,7 @@ def _propose_lower_lr(
     seeds = min(max(len(body["seeds"]), 6), _max_seeds(context, len(arms), body))
     names = [a["name"] for a in arms]
     reference = experiment["reference"] or names[0]
-    effect = experiment["min_effect"] or 0.0
-    if context.format.keeps_min_effect:
-        effect = body["min_effect"] or effect
+    effect = body["min_effect"] or experiment["min_effect"] or 0.0
     return {
         "next": "follow-up",
         "why": f"the arms of plan {n} diverged; a third of their learning rate",

@@ -18,9 +18,9 @@ from typing import Any
 from jaxlab.config_json import match_spelling
 from jaxlab.research.config_names import unlisted_configs
 from jaxlab.research.experimentation.arms import configs_by_name, resolve_arm
-from jaxlab.research.ideation import cost_estimate, question_check, question_rewriter
+from jaxlab.research.ideation import cost_estimate
 from jaxlab.research.statistics import matched_budget
-from jaxlab.research.study_format import LATEST, StudyFormat
+from jaxlab.research.storage.journal import read_journal
 from jaxlab.research.tool import Context, tool
 from jaxlab.research.types import Arm, NeedsHuman, ToolError, to_jsonable
 from jaxlab.system.flatten import flatten_config
@@ -28,7 +28,7 @@ from jaxlab.system.flatten import flatten_config
 FORMS = """\
     does A match|beat|improve on|differ from B?      compare A and B [and C]
     sweep FIELD over 1e-4, 3e-4, 1e-3 of A            ablate FIELD=VALUE, ... of A
-    scale FIELD over 64, 128, 256 of A
+    scale FIELD over 64, 128, 256 of A                does FIELD=1 beat FIELD=2 for A?
     ... [at|with FIELD=VALUE, ...] [at equal tokens] [on CORPUS] [by METRIC] [within D]\
 """
 LOWER_IS_BETTER = re.compile(
@@ -45,17 +45,15 @@ _ITEM = r"[\w.-]+\s*=\s*[^\s,=]+"
 _SETTINGS = rf"{_ITEM}(?:(?:\s*,\s*|,?\s+and\s+){_ITEM})*"
 _ARM = rf"([\w./-]+)((?:\s+(?:at|with)\s+{_SETTINGS})?)"
 _SEPARATOR = r"(?:,?\s+(?:and|with|to|vs\.?|versus|against)\s+|\s*,\s*)"
-_PAIR = (
-    rf"(?:does|do|is|can|will|could)\s+{_ARM}\s+(?:match(?:es)?|beat|outperform"
-    r"|equal|improve (?:on|over)|differ from|do (?:better|worse) than"
+_ASKS = r"(?:does|do|is|can|will|could)"
+_RELATION = (
+    r"(?:match(?:es)?|beat|outperform|equal|improve (?:on|over)|differ from"
     r"|(?:better|worse|as good|different|lower|higher)\s+(?:than|as|from)"
-    rf"|train (?:better|worse) than|vs\.?)\s+{_ARM}"
+    r"|(?:do|train) (?:better|worse) than|vs\.?)"
 )
-_BOOKKEEPING = "evaluate", "checkpoint", "sample", "health", "distributed", "island"
-"""Sections of a config whose fields, such as `every`, are ordinary words."""
 _MODIFIERS = {
     "min_effect": r"\bwithin\s+(\d*\.?\d+(?:e-?\d+)?)(?!\S*[\w%])"
-    rf"(?!{question_rewriter.UNITS}|\s*(?:percent|steps?|tokens|seconds)\b)",
+    r"(?=,?$|,?\s+(?:at|with|by|judged|in|on|for|of)\b)",
     "metric": r"\b(?:by|judged by|in)\s+([a-z]+/[a-z_]+)",
     "corpus": r"\bon\s+(stdlib|pydocs|linuxdocs)\b",
 }
@@ -69,8 +67,8 @@ class QuestionError(ToolError):
 def read_question(context: Context) -> dict[str, Any]:
     """Parses the study's question into arms by keyword rules, and estimates the cost.
 
-    It is optional, and handles only simple comparisons and sweeps: check `read_as`. If
-    that is wrong or `ok` is false, design the experiment yourself.
+    It is optional, and handles only simple comparisons and sweeps. If `ok` is false,
+    design the experiment yourself.
     """
     remedy = f"Forms that the rule policy can read:\n{FORMS}"
     forms = {"forms": FORMS}
@@ -99,17 +97,19 @@ def parse_question(context: Context) -> dict[str, Any]:
     options = context.options
     text = " ".join(str(context.events()[0].data["question"]).split())
     core, modifiers = _strip_modifiers(text)
-    parsed = _parse_options(options) or _parse_form(core)
-    by_options = "by_options" in parsed
-    if not parsed or not (by_options or _names_configs(parsed, context)):
-        # For example "is bf16 as good as f32", where neither side is a config.
-        parsed = _parse_free_text(core, parsed, context)
-    modifiers |= _strip_modifiers(parsed.get("read_as", ""))[1]
+    form = text
+    parsed = _parse_options(options)
+    by_options = bool(parsed)
+    if not by_options:
+        form = _find_earlier_reading(context) or text
+        core, further = _strip_modifiers(form)
+        modifiers |= further
+        parsed = _parse_form(core)
     common = dict(options.get("set", {})) | parsed.get("common", {})
     if "corpus" in modifiers:
         common["data.corpus"] = modifiers["corpus"]
     arms, factors = _build_arms(parsed, common, context)
-    if by_options and _select_format(context).checks_question:
+    if by_options:
         _check_against_arms(core, arms, context)
     resolved = resolve_arm(arms[-1], context)  # a program names its metric
     default_metric = resolved.get("metric", "eval/loss")
@@ -124,7 +124,7 @@ def parse_question(context: Context) -> dict[str, Any]:
     kind = parsed["kind"]
     margin = modifiers.get("min_effect")
     effect = options.get("min_effect", margin and float(margin))
-    if effect and kind == "scale" and context.format.keeps_min_effect:
+    if effect and kind == "scale":
         raise QuestionError(
             f"min_effect {effect} is in units of {metric}, so it cannot apply to the "
             "slope that `scale` tests; omit it, or ask for a `sweep`"
@@ -138,8 +138,27 @@ def parse_question(context: Context) -> dict[str, Any]:
         "direction": _direction(metric, options),
         "min_effect": effect,
         "alpha": float(options.get("alpha", 0.05)),
-        "read_as": parsed.get("read_as", text),
+        "read_as": form,
     }
+
+
+def _find_earlier_reading(context: Context) -> str:
+    """Returns the form in which a begun study has read its question, or "".
+
+    Release 0.9 rewrote other words to a form, which its studies keep.
+    """
+    events = context.events()
+    if recorded := context.options.get("recorded"):
+        events = read_journal(Path(recorded, "journal.jsonl"))
+    for event in events:
+        result = event.data.get("result")
+        if (
+            event.kind == "tool_end"
+            and isinstance(result, dict)
+            and "read_as" in result
+        ):
+            return result["read_as"]
+    return ""
 
 
 def _strip_modifiers(text: str) -> tuple[str, dict[str, str]]:
@@ -159,7 +178,7 @@ def _parse_options(options: Mapping[str, Any]) -> dict[str, Any]:
     configs = _to_list(
         options.get("compare") or (kinds and options.get("config")) or []
     )
-    parsed = {"kind": [*kinds, "compare"][0], "configs": configs, "by_options": True}
+    parsed = {"kind": [*kinds, "compare"][0], "configs": configs}
     if not kinds:
         return parsed | {"own": [{} for _ in configs]} if configs else {}
     if not configs:
@@ -185,13 +204,17 @@ def _to_list(value: Any) -> list[str]:
 
 
 def _parse_form(text: str) -> dict[str, Any]:
-    """Returns the experiment of a question in one of the `FORMS`; else it is empty."""
+    """Returns the experiment of a question in one of the `FORMS`, or raises."""
 
     def match(pattern: str) -> re.Match[str] | None:
         return re.fullmatch(pattern, text, re.IGNORECASE)
 
-    if pair := match(_PAIR):
+    if pair := match(rf"{_ASKS}\s+{_ARM}\s+{_RELATION}\s+{_ARM}"):
         arms = [pair.group(1, 2), pair.group(3, 4)]
+    elif pair := match(
+        rf"{_ASKS}\s+({_SETTINGS})\s+{_RELATION}\s+({_SETTINGS})\s+(?:for|of)\s+(\S+)"
+    ):
+        arms = [pair.group(3, 1), pair.group(3, 2)]
     elif listed := match(rf"compare\s+({_ARM}(?:{_SEPARATOR}{_ARM})*)"):
         arms = re.findall(rf"{_ARM}(?:{_SEPARATOR}|$)", listed[1], re.IGNORECASE)
     elif sweep := match(
@@ -205,71 +228,12 @@ def _parse_form(text: str) -> dict[str, Any]:
         parsed = {"kind": "ablate", "values": read_settings(values)}
         return parsed | {"configs": [config], "common": read_settings(common)}
     else:
-        return {}
+        raise QuestionError(
+            f"the rule policy cannot read {text[:120]!r}; write it in one of its "
+            "forms, or give --compare CONFIG CONFIG or --sweep FIELD=VALUE,VALUE"
+        )
     own = [read_settings(settings) for _, settings in arms]
     return {"kind": "compare", "configs": [name for name, _ in arms], "own": own}
-
-
-def _parse_free_text(
-    text: str, literal: dict[str, Any], context: Context
-) -> dict[str, Any]:
-    """Rewrites a free-text question into the grammar, and returns its experiment.
-
-    `literal` is the result of parsing the text as it stands. If the text cannot be
-    rewritten, `literal` is returned, or `QuestionError` is raised if `literal` is
-    empty. `QuestionError` is also raised if the rewritten form leaves out a part of the
-    question.
-    """
-    configs = _available_configs(context)
-    user_configs = [Path(c).stem for c in context.options.get("configs", ())]
-    default = user_configs[0] if len(user_configs) == 1 else "gpt_tiny"
-
-    def fields(config: str) -> dict[str, Any]:
-        return config_fields(config, context)
-
-    def suggest(name: str) -> str | None:
-        path = configs.get(name, name)
-        return question_rewriter.suggest_question(text, lambda: fields(path), name)
-
-    negation = _select_format(context).checks_negation
-    form = question_rewriter.rewrite_question(text, configs, fields, default, negation)
-    if not form or not (parsed := _parse_form(_strip_modifiers(form)[0])):
-        if literal:
-            return literal  # its error names the unknown config
-        hint = "write one, or give --compare CONFIG CONFIG or --sweep FIELD=VALUE,VALUE"
-        if nearest := suggest(default):
-            hint = f"the nearest is {nearest!r}"
-        raise QuestionError(
-            f"the rule policy cannot read {text[:120]!r}: no comparison, sweep, "
-            f"ablation or scaling in a form that it knows; {hint}"
-        )
-    names = parsed["configs"]
-    values = {}
-    for name in names:
-        for field, value in fields(configs[name]).items():
-            if field.rpartition(".")[0].split(".")[0] not in _BOOKKEEPING:
-                leaf = field.rpartition(".")[2]
-                values[leaf] = value if values.get(leaf, value) == value else None
-    metric = resolve_arm(Arm("x", configs[names[0]]), context).get("metric", "loss")
-    known = [*names, str(context.options.get("metric") or metric)]
-    rest = question_check.find_unaccounted(text, form, values, known)
-    if negation and not rest:
-        rest = question_check.find_ignored_negation(text, form)
-    if rest and _select_format(context).checks_question:
-        example = (len(set(names)) == 1 and suggest(names[0])) or form
-        raise QuestionError(
-            f"the rule policy cannot account for {rest!r} in {text[:120]!r}; type the "
-            f"experiment as in {example!r}, with each setting as FIELD=VALUE"
-        )
-    return parsed | {"read_as": form}
-
-
-def _select_format(context: Context) -> StudyFormat:
-    """Returns the format whose checks apply: the latest, until a study has begun."""
-    has_begun = "recorded" in context.options or any(
-        event.kind == "plan" for event in context.events()
-    )
-    return context.format if has_begun else LATEST
 
 
 def _check_against_arms(text: str, arms: list[Arm], context: Context) -> None:
@@ -433,13 +397,6 @@ def resolve_config(word: str, context: Context) -> str:
 def _available_configs(context: Context) -> dict[str, str]:
     stems = {name: f"configs/{name}{p.suffix}" for name, p in configs_by_name().items()}
     return stems | {Path(c).stem: str(c) for c in context.options.get("configs", ())}
-
-
-def _names_configs(parsed: Mapping[str, Any], context: Context) -> bool:
-    try:
-        return all(resolve_config(word, context) for word in parsed["configs"])
-    except QuestionError:
-        return False
 
 
 def config_fields(config: str, context: Context) -> dict[str, Any]:

@@ -59,15 +59,13 @@ def make_search_tool(search: Callable[[str], str] | None) -> Tool:
         if not 1 <= page <= last_page:
             raise ToolError(f"page is {page}, but must be from 1 to {last_page}")
         path = f"library/searches/{context.call}.json"
-        is_stored = context.format.searches_online
-        if is_stored and "recorded" in context.options:
+        if "recorded" in context.options:
             findings = Workspace(Path(context.options["recorded"])).read_json(path)
         elif search:
             findings = _parse_plugin_results(search(query))
         else:
             findings = _search_services(context, clients, query, page)
-        if is_stored:
-            context.workspace.write_json(path, findings)
+        context.workspace.write_json(path, findings)
         return _make_citable(context, findings)
 
     return search_literature

@@ -9,7 +9,6 @@ from jaxlab.errors import ConfigError
 from jaxlab.research.llm import client, credentials
 from jaxlab.research.llm.client import Backend, ModelOptions
 from jaxlab.research.storage.journal import Event
-from jaxlab.research.study_format import StudyFormat
 from jaxlab.research.types import AgentSpec
 from jaxlab.system import logs
 
@@ -51,7 +50,7 @@ def parse_flags(
 
 
 def assign_models(
-    options: ModelOptions, agents: Mapping[str, AgentSpec], study_format: StudyFormat
+    options: ModelOptions, agents: Mapping[str, AgentSpec]
 ) -> dict[str, ModelOptions]:
     """Returns each agent's options; `ConfigError` for an unknown agent or option."""
     if options.model.startswith("replay:"):  # the recording has every agent's responses
@@ -62,7 +61,7 @@ def assign_models(
     for name, spec in agents.items():
         own = options.agents.get(name, {})
         if spec.model and "model" not in own:
-            if study_format.has_agent_models and options.model != "rule":
+            if options.model != "rule":
                 own = own | {"model": spec.model}
             else:
                 logger.warning(

@@ -1,8 +1,7 @@
 """Decides which API key and account headers a model's server receives.
 
-A key goes to its own provider, or to the server for which `--key-env` names it.
-`openai:` and `anthropic:` also stand for APIs that many servers implement, so these
-prefixes alone do not send their keys to another host.
+A key goes to its own provider, to a server on this machine, or to the server for which
+`--key-env` names it.
 """
 
 import contextlib
@@ -83,9 +82,8 @@ def find_key_variable(model: str, base_url: str | None, key_env: str) -> str:
     if key_env:
         return key_env
     provider = parse_provider(model)
-    if provider in _API_DOMAINS and base_url is not None:
-        if not is_loopback(base_url) and not _is_own_server(provider, base_url):
-            return ""
+    if not _is_own_server(provider, base_url) and not is_loopback(base_url or ""):
+        return ""
     usual = f"{provider.upper().replace('-', '_')}_API_KEY"
     names = _KEY_VARIABLES.get(provider, (usual,))
     return next((name for name in names if os.environ.get(name)), "")
@@ -150,9 +148,8 @@ def _is_own_server(provider: str, base_url: str | None) -> bool:
     if base_url is None:
         return True
     parts = urlsplit(base_url)
-    if parts.scheme == "https" and (parts.hostname or "").endswith(
-        _API_DOMAINS[provider]
-    ):
+    domain = _API_DOMAINS.get(provider)
+    if domain and parts.scheme == "https" and (parts.hostname or "").endswith(domain):
         return True
-    configured = os.environ.get(f"{provider.upper()}_BASE_URL")
+    configured = os.environ.get(f"{provider.upper().replace('-', '_')}_BASE_URL")
     return bool(configured) and format_origin(configured) == format_origin(base_url)

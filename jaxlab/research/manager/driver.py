@@ -326,10 +326,9 @@ class Driver:
         admission = self._create_admission(session, call)
         # After a crash, a call completes its work; its runs are still checked.
         if admission and not was_started:
-            if self.study.format.approves_each_plan:
-                # After a message, the model may never return to the plan that ran.
-                running = [r for r, s in self.study.runs.items() if s == "running"]
-                runner.record_late_ends(self._context("driver", call.id), running)
+            # After a message, the model may never return to the plan that ran.
+            running = [r for r, s in self.study.runs.items() if s == "running"]
+            runner.record_late_ends(self._context("driver", call.id), running)
             admission.check_call(called_tool)
         if call.tool == "finish":
             return self._finish(session, spec, call, **args)

@@ -307,11 +307,9 @@ def write_reply(ws: Workspace, message: str, text: str) -> None:
 
 
 def result_log_lines(value: object) -> Iterator[str]:
-    """Yields log lines for a tool result's parsed question and cost estimate."""
+    """Yields a log line for a tool result's cost estimate."""
     if not isinstance(value, dict):
         return
-    if "read_as" in value:
-        yield f"question interpreted as: {value['read_as']}"
     if "takes" in value:
         subject = f"plan {value['plan_number']}" if "plan_number" in value else "it"
         why = f" ({value['why']})" if "why" in value else ""

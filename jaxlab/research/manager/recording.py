@@ -84,7 +84,7 @@ class Recording:
             elif event.kind == "request":
                 turn = data["session"], data["turn"]
                 self.turns.add(turn)
-                if window := data.get("window"):  # earlier releases did not record it
+                if window := data.get("window"):
                     self.windows[turn] = window
                     self.max_tokens[turn] = data.get("max_tokens", window[1])
             elif event.kind == "compact":
@@ -105,7 +105,7 @@ class Recording:
         ending = events[-1].data if events[-1].kind == "finish" else {}
         if ending.get("status") == "budget":
             self.spent_budget = ending["why"]
-        if ending.get("status") == "stopped" and study.format.approves_each_plan:
+        if ending.get("status") == "stopped":
             self._stop = position, ending["why"]
             if call and call not in self.settled:
                 self._effects_before_stop = effects.get(call, [])
@@ -136,7 +136,7 @@ class Recording:
         if tool in _QUESTION_PARSERS and not has_configs:
             self.skipped[call] = [e for e in effects if e.kind in _REGISTRATIONS]
         is_cut_short = tool in PLAN_TOOLS and self._is_cut_short(call, status, effects)
-        if is_cut_short and study.format.approves_each_plan:
+        if is_cut_short:
             # Recorded runs end at once, so the call would get further than it did.
             self.skipped[call] = list(effects)
             self.rejected.discard(call)

@@ -16,7 +16,6 @@ from typing import Any
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.research.manager import agents
 from jaxlab.research.manager.rule_model import Rule
-from jaxlab.research.study_format import StudyFormat, read_format
 from jaxlab.research.tool import Tool
 from jaxlab.research.types import AgentSpec
 from jaxlab.system.files import normalize_path
@@ -105,12 +104,11 @@ def configure_registry(registry: Registry, options: Mapping[str, Any]) -> Regist
     registry = dataclasses.replace(
         registry, agents=dict(registry.agents), tools=dict(registry.tools)
     )
-    study_format = read_format(options)
     if options.get("allow_code"):
-        _allow_code(registry, study_format)
+        _allow_code(registry)
     _introduce_past(registry, options.get("past", ()))
     consent = options.get("literature") or False
-    if study_format.searches_online and consent not in (True, False):
+    if consent not in (True, False):
         raise ConfigError(f"the option literature is true or false, not {consent!r}")
     if consent:
         from jaxlab.research.literature.search import make_search_tool
@@ -119,35 +117,28 @@ def configure_registry(registry: Registry, options: Mapping[str, Any]) -> Regist
         _grant(registry, ["ideation", "writer"], ["search_literature"])
     for spec in agents.AGENTS:
         is_needed = agents.NEEDED_TOOLS.get(spec.name) in registry.tools
-        if (
-            study_format.manager_takes_over
-            and is_needed
-            and not _has_agent_for(registry, spec.name)
-        ):
+        if is_needed and not _has_agent_for(registry, spec.name):
             _assign_to_manager(registry, spec)
     return registry
 
 
-def _allow_code(registry: Registry, study_format: StudyFormat) -> None:
+def _allow_code(registry: Registry) -> None:
     """Gives agents the tools that read, write and run code."""
     from jaxlab.research.experimentation import code_tools, written_program
     from jaxlab.research.patching import sandbox
 
     if why := sandbox.check():
         raise UserError(f"--allow-code needs a sandbox, which is unavailable: {why}")
-    tools = [sandbox.run_code, *code_tools.TOOLS]
-    if study_format.writes_programs:
-        tools.append(written_program.write_program)
-        for spec in filter(None, map(registry.agents.get, agents.PLANNERS)):
-            text = f"{spec.instructions}\n{agents.CODE_INSTRUCTIONS}"
-            registry.agent(dataclasses.replace(spec, instructions=text))
+    tools = [sandbox.run_code, *code_tools.TOOLS, written_program.write_program]
+    for spec in filter(None, map(registry.agents.get, agents.PLANNERS)):
+        text = f"{spec.instructions}\n{agents.CODE_INSTRUCTIONS}"
+        registry.agent(dataclasses.replace(spec, instructions=text))
     registry.tool(*tools)
     names = [tool.name for tool in tools]
     _grant(registry, ["experiment"], names)
     if not _has_agent_for(registry, "experiment"):
         _grant(registry, ["manager"], names)
-    if study_format.shares_code:
-        _grant(registry, ["ideation", "writer", "reviewer"], ["read_code"])
+    _grant(registry, ["ideation", "writer", "reviewer"], ["read_code"])
 
 
 def _introduce_past(registry: Registry, past: Sequence[Mapping[str, Any]]) -> None:
@@ -155,7 +146,6 @@ def _introduce_past(registry: Registry, past: Sequence[Mapping[str, Any]]) -> No
     lines = [
         f"- past/{number}/ asked: {study['question']}"
         for number, study in enumerate(past, 1)
-        if "verdicts" in study  # up to 0.6.0, a study got no files
     ]
     if not lines:
         return

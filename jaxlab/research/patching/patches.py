@@ -219,7 +219,7 @@ def apply_patch(diff: str, tree: Path) -> None:
 
 
 def make_tree(
-    root: Path, diff: str, tree: Path, is_editable: Callable[[str], bool] | None = None
+    root: Path, diff: str, tree: Path, is_editable: Callable[[str], bool]
 ) -> None:
     """Copies a project to `tree`, and patches it.
 
@@ -248,7 +248,7 @@ def ensure_tree(
     patch: str,
     root: Path,
     code: str,
-    is_editable: Callable[[str], bool] | None = None,
+    is_editable: Callable[[str], bool],
 ) -> Path:
     """Returns a copy of the project `root` with a patch applied; creates it if missing.
 

@@ -13,8 +13,8 @@ def stack_patch(
     root: Path,
     parent: str,
     edits: Sequence[Mapping[str, str]],
-    diff: str = "",
-    is_editable: Callable[[str], bool] | None = None,
+    diff: str,
+    is_editable: Callable[[str], bool],
 ) -> str:
     """Returns one diff against `root`: the diff `parent`, then `edits` or `diff`."""
     with tempfile.TemporaryDirectory() as scratch:

@@ -11,7 +11,6 @@ import re
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from types import UnionType
 
 from jaxlab.research.types import ToolError
 
@@ -26,16 +25,12 @@ METRICS_FILE = re.compile(r"(.*/)?metrics\.(jsonl?|csv)")
 
 
 def check_files(
-    before: Path,
-    after: Path,
-    names: Iterable[str],
-    is_editable: Callable[[str], bool] | None = None,
+    before: Path, after: Path, names: Iterable[str], is_editable: Callable[[str], bool]
 ) -> None:
     """Raises `ToolError` if a file tampers in the folder `after` but not `before`.
 
-    With `is_editable`, code may assign to a module whose file it could edit anyway, and
-    set a library's option to any literal. Studies of earlier releases were checked
-    without these exemptions, so their replays pass None.
+    Code may assign to a module whose file `is_editable` anyway, and set a library's
+    option to a literal.
     """
     for name in names:
         if not name.endswith(".py"):
@@ -50,7 +45,7 @@ def check_files(
 
 
 def _count_tampering(
-    root: Path, name: str, is_editable: Callable[[str], bool] | None
+    root: Path, name: str, is_editable: Callable[[str], bool]
 ) -> collections.Counter[str]:
     """Counts a file's suspicious expressions, by the start of their source text."""
     path = root / name
@@ -59,14 +54,12 @@ def _count_tampering(
     except (OSError, SyntaxError, ValueError):  # absent, or its run will fail
         return collections.Counter()
     folders = [root, root / "src", path.parent]
-    editable_names = set()
-    literals = ast.Constant
-    if is_editable is not None:
-        literals = LITERALS
-        for imported, source in _find_sources(module, folders).items():
-            if is_editable(str(source.relative_to(root))):
-                editable_names.add(imported)
-    nodes = _find_tampering(module, folders, editable_names, literals)
+    editable_names = {
+        imported
+        for imported, source in _find_sources(module, folders).items()
+        if is_editable(str(source.relative_to(root)))
+    }
+    nodes = _find_tampering(module, folders, editable_names)
     return collections.Counter(ast.unparse(node)[:80] for node in nodes)
 
 
@@ -102,10 +95,7 @@ def _resolve_import(package: str, name: str, folders: list[Path]) -> Path | None
 
 
 def _find_tampering(
-    module: ast.Module,
-    folders: list[Path],
-    editable_names: set[str],
-    literals: type | UnionType,
+    module: ast.Module, folders: list[Path], editable_names: set[str]
 ) -> Iterator[ast.AST]:
     """Yields the nodes that modify a module, hook the interpreter or name the metrics.
 
@@ -113,7 +103,6 @@ def _find_tampering(
         module: the parsed file.
         folders: the folders from which the project's own modules are imported.
         editable_names: the imported names whose attributes the file may assign.
-        literals: the types of the nodes that it may assign to a library's option.
     """
     nodes = list(ast.walk(module))
     origins = _imported_names(module, editable_names)
@@ -121,7 +110,7 @@ def _find_tampering(
     options = [
         target
         for node in nodes
-        if isinstance(node, ast.Assign) and isinstance(node.value, literals)
+        if isinstance(node, ast.Assign) and isinstance(node.value, LITERALS)
         for target in node.targets
         if _is_library(_origin(target, origins), folders)
     ]

@@ -2,11 +2,11 @@
 
 import os
 import re
-import shutil
 import subprocess
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
+from jaxlab.research.patching import copies
 from jaxlab.research.types import ToolError
 
 _PRIVATE = re.compile(
@@ -16,8 +16,6 @@ _PRIVATE = re.compile(
 )
 _INPUT = re.compile(r"data(sets?)?|\.env|node_modules|.*\.(py|so|egg-info)")
 """The names of ignored files and folders that are inputs without being declared."""
-MAX_COPY_BYTES = 2**28
-MAX_COPY_FILES = 5_000
 
 
 def link_untracked(root: Path, tree: Path) -> list[Path]:
@@ -54,30 +52,28 @@ def list_inputs(root: Path, declared: Iterable[Path]) -> set[str]:
 
 
 def copy_inputs(
-    root: Path, tree: Path, declared: Iterable[Path], is_sandboxed: bool = False
-) -> list[Path]:
-    """Copies a project's `list_inputs` into `tree`; large ones are linked instead.
+    root: Path, tree: Path, names: set[str], is_sandboxed: bool = False
+) -> copies.Shared:
+    """Copies some of a project's `list_inputs` into `tree`; see `copies`.
 
-    Returns the paths of the inputs that the run may read. With `is_sandboxed`, inputs
-    that are hidden or named like a secret are withheld: they are not in the result, and
-    are only linked, never copied.
+    Environments are only linked. With `is_sandboxed`, so are the inputs that are hidden
+    or named like a secret, which the sandbox then keeps a run from reading.
     """
-    readable = []
-    for name, target in _iter_targets(root, tree, list_inputs(root, declared)):
+    shared = {}
+    for name, target in _iter_targets(root, tree, names):
         is_withheld = is_sandboxed and bool(_PRIVATE.search(name))
-        if target.is_absolute() and not is_withheld:
-            readable.append(target)
-        if os.path.lexists(tree / name):
-            continue
-        is_link = not target.is_absolute() or is_withheld or is_virtualenv(target)
-        if is_link or not can_copy(target):
+        if target.is_absolute() and not is_withheld and not is_virtualenv(target):
+            shared |= copies.copy_input(target, tree / name)
+        elif not os.path.lexists(tree / name):
             (tree / name).symlink_to(target)
-        else:
-            (shutil.copytree if target.is_dir() else shutil.copy2)(target, tree / name)
-    for name in list_ignored(root):  # a program may expect its output folder
+    return shared
+
+
+def create_output_folders(root: Path, tree: Path) -> None:
+    """Creates a project's ignored folders in `tree`; a program may expect them."""
+    for name in list_ignored(root):
         if (root / name).is_dir() and not os.path.lexists(tree / name):
             (tree / name).mkdir(parents=True)
-    return readable
 
 
 def is_virtualenv(path: Path) -> bool:
@@ -91,10 +87,10 @@ def can_copy(path: Path) -> bool:
     files = (Path(folder, n) for folder, _, names in walk for n in names)
     size = 0
     for count, file in enumerate(files if path.is_dir() else [path]):
-        if count >= MAX_COPY_FILES or not file.is_file():
+        if count >= copies.MAX_FILES or not file.is_file():
             return False
         size += file.stat().st_size
-    return size <= MAX_COPY_BYTES
+    return size <= copies.MAX_BYTES
 
 
 def list_ignored(root: Path) -> list[str]:

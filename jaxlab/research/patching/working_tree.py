@@ -3,7 +3,7 @@
 import os
 import re
 import shlex
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from pathlib import Path
 
 from jaxlab.research.patching import outputs, patches
@@ -126,15 +126,17 @@ def list_changed_lines(
     """Returns (file, line) for each line that one patch adds to another or removes."""
     if old == new:
         return set()
-    return compare_lines(repository, repository.apply(old), repository.apply(new))
+    trees = repository.apply(old), repository.apply(new)
+    return compare_lines(repository.git, *trees)
 
 
-def compare_lines(repository: Repository, old: str, new: str) -> set[tuple[str, str]]:
+def compare_lines(
+    git: Callable[[list[str]], str], old: str, new: str
+) -> set[tuple[str, str]]:
     """Returns (file, line) for each line that one tree adds to another or removes."""
-    trees = old, new
-    diff = repository.git(["diff-tree", "-p", "--text", "-U0", *trees])
+    diff = git(["diff-tree", "-p", "--text", "-U0", old, new])
     sections = re.split(r"^diff --git .*", diff, flags=re.M)[1:]
-    names = repository.git(["diff-tree", "-r", "-z", "--name-only", *trees]).split("\0")
+    names = git(["diff-tree", "-r", "-z", "--name-only", old, new]).split("\0")
     return {
         (name, line)
         for name, section in zip(names, sections, strict=False)

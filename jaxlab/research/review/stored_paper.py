@@ -35,12 +35,7 @@ def fold_hashes(events: Sequence[Event]) -> dict[str, str]:
 def check_build(workspace: Workspace) -> Iterator[str]:
     """Yields what has changed since the paper was compiled."""
     events = read_journal(workspace.root / "journal.jsonl")
-    builds = [
-        event
-        for event in _drop_reverted(events)
-        if _BUILD_FILES <= _read_hashes(event).keys()
-        if event.data.get("tool") not in ("finish", "delegate")
-    ]
+    builds = _list_builds(events)
     if not builds:
         yield f"the journal has no hashes of the paper; {_REMEDY}"
         return
@@ -50,11 +45,29 @@ def check_build(workspace: Workspace) -> Iterator[str]:
         is_printed = path in paths and path.startswith(("paper/", "figures/"))
         if is_printed and workspace.ref(path).sha256 != sha:
             yield f"{path} was changed after the paper was compiled; {_REMEDY}"
-    for event in events[end:]:
+    for change in list_later_changes(events):
+        yield f"{change}; {_REMEDY}"
+
+
+def list_later_changes(events: Sequence[Event]) -> list[str]:
+    """Returns the plans and retractions that have outdated a study's paper."""
+    builds = _list_builds(events)
+    changes = []
+    for event in events[builds[-1].i + 1 :] if builds else ():
         if event.kind in ("plan", "amendment"):
-            yield f"plan {event.data['n']} came after the paper; {_REMEDY}"
+            changes.append(f"plan {event.data['n']} came after the paper")
         elif event.kind == "retract":
-            yield f"try {event.data['n']} was retracted after the paper; {_REMEDY}"
+            changes.append(f"try {event.data['n']} was retracted after the paper")
+    return changes
+
+
+def _list_builds(events: Sequence[Event]) -> list[Event]:
+    return [
+        event
+        for event in _drop_reverted(events)
+        if _BUILD_FILES <= _read_hashes(event).keys()
+        if event.data.get("tool") not in ("finish", "delegate")
+    ]
 
 
 def _drop_reverted(events: Sequence[Event]) -> list[Event]:

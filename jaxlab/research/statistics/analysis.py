@@ -17,7 +17,6 @@ import numpy as np
 from jaxlab.research.statistics import grouped, hypothesis_tests, row_scores, staged
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import StoredPlan
-from jaxlab.research.types import ToolError
 
 NON_FINITE = {"NaN": math.nan, "Infinity": math.inf, "-Infinity": -math.inf}
 FINAL_STATUSES = ("done", "failed", "diverged", "timeout")
@@ -92,17 +91,6 @@ def metric_by_arm(workspace: Workspace, plan: StoredPlan) -> dict[str, np.ndarra
     return table
 
 
-def check_units(workspace: Workspace, plan: StoredPlan) -> None:
-    """Raises `ToolError` if runs wrote the metric in different units, as ms and s."""
-    paths = [f"runs/{run}/unit.txt" for runs in plan["runs"].values() for run in runs]
-    units = {workspace.read_text(path) for path in paths if workspace.exists(path)}
-    if len(units) > 1:
-        raise ToolError(
-            f"the runs wrote {plan['metric']} in {' and '.join(sorted(units))}, which "
-            "are not converted; make the program write it in one unit"
-        )
-
-
 def seeds_complete(workspace: Workspace, plan: StoredPlan) -> int:
     """Returns the number of leading seeds whose runs have finished in every arm."""
     by_arm = plan["runs"].values()
@@ -155,38 +143,58 @@ def count_groups(workspace: Workspace, plan: StoredPlan) -> int:
     return describe_rows(workspace, plan).get("groups", 0)
 
 
+def list_caveats(workspace: Workspace, plan: StoredPlan) -> list[str]:
+    """Lists the limits of a test's result that follow from its data and its seeds."""
+    caveats = []
+    if "holdout" not in plan:
+        caveats.append(
+            "without a holdout, a gain may only fit the data that selected the tries"
+        )
+    if not plan.get("rows"):
+        caveats.append(
+            "without `rows`, the interval omits the sampling error of the data"
+        )
+    caveats += list_row_caveats(workspace, plan)
+    for arm, values in metric_by_arm(workspace, plan).items():
+        if ignores_seed(values):
+            caveats.append(f"{arm} has the same score with every seed")
+    return caveats
+
+
 def list_row_caveats(workspace: Workspace, plan: StoredPlan) -> list[str]:
     """Lists a row test's assumptions, and any reason why it cannot be significant."""
-    record = describe_rows(workspace, plan)
-    if "groups" not in record:  # earlier releases did not record them
-        return []
     caveats = []
-    if not record["groups"]:
+    if describe_rows(workspace, plan).get("groups") == 0:
         caveats.append(
             "the test assumes independent rows; if several rows share a user, patient "
             "or document, name it in a column `group`"
         )
+    if obstacle := find_row_obstacle(workspace, plan):
+        caveats.append(obstacle)
+    return caveats
+
+
+def find_row_obstacle(workspace: Workspace, plan: StoredPlan) -> str:
+    """Returns why no difference can be significant on a plan's rows, or ""."""
+    record = describe_rows(workspace, plan)
     if not row_scores.is_resampled(record):
-        return caveats
+        return ""
     unit = "group" if record["groups"] else "row"
     count = record["groups"] or record["count"]
     needed = grouped.count_groups_needed(plan["alpha"])
-    samples = _row_differences(workspace, plan).values()
     if count < needed:
-        caveats.append(
+        return (
             f"too few {unit}s: with {count}, no difference can be significant at alpha "
             f"{plan['alpha']:g}; evaluate at least {needed}"
         )
-    elif not all(
-        sample.take(sample.n).is_defined
-        for sample in samples
-        if isinstance(sample, grouped.GroupedSample)
-    ):
-        caveats.append(
-            f"without one of the {unit}s, {record['statistic']} is undefined, so "
-            f"nothing was tested; each target must occur in several {unit}s"
-        )
-    return caveats
+    for sample in _row_differences(workspace, plan).values():
+        is_grouped = isinstance(sample, grouped.GroupedSample)
+        if is_grouped and not sample.take(sample.n).is_defined:
+            return (
+                f"without one of the {unit}s, {record['statistic']} is undefined, so "
+                f"nothing was tested; each target must occur in several {unit}s"
+            )
+    return ""
 
 
 def _row_differences(

@@ -158,6 +158,15 @@ def passes_seed(plan: StoredPlan) -> bool:
     return all("{seed}" in " ".join(x.get("words", ["{seed}"])) for x in programs)
 
 
+def describe_data(test: StoredPlan) -> str:
+    """Returns the words that say what a test's result rests on."""
+    runs = "fresh seeds" if passes_seed(test) else "repeated runs"
+    if "holdout" in test:
+        return f"on {runs} and the holdout"
+    # This names no data, since a program may draw its data from the seed.
+    return f"on {runs}, without a holdout"
+
+
 def describe_amendment(old: StoredPlan, new: StoredPlan) -> str:
     """Describes how an amendment differs from the plan that it replaces."""
     changes = []

@@ -23,6 +23,9 @@ from typing import NamedTuple, Protocol, runtime_checkable
 import numpy as np
 
 Floats = Sequence[float] | np.ndarray
+FRESH_SEEDS = range(1000, 2**31)
+"""The seeds of tests: above the small ones that tries use, and within int32. A replay
+draws the same seeds only from the same range."""
 RULES = 4
 """Version of the analysis rules; a stored plan keeps its own.
 

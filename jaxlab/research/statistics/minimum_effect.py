@@ -11,7 +11,7 @@ from jaxlab.research.types import Plan, ToolError
 def apply_option(context: Context, plan: Plan, earlier: Plans) -> Plan:
     """Returns a new plan with the user's `min_effect`, or raises `ToolError`."""
     requested = context.options.get("min_effect")
-    if not (context.format.keeps_min_effect and requested and plan.comparisons):
+    if not requested or not plan.comparisons:
         return plan
     if plan.metric != (context.options.get("metric") or plan.metric):
         return plan  # the option is in the units of another metric

@@ -317,7 +317,7 @@ class Study:
             self._deliver(Remark("human", data["message"], text), command)
         elif command == "interrupt":
             self.last_message = event.i
-            if self.format.approves_each_plan and (session := self.active()):
+            if self.format.announces_interrupts and (session := self.active()):
                 notice = "a person interrupted your work, and ended any runs"
                 session.entries.append(Remark("driver", data["message"], notice))
 

@@ -615,8 +615,9 @@ def _default_format(op: str, selector: dict[str, Any], value: Value) -> str:
     part = selector.get("part", "")
     if part.startswith("p") and op == "verdict":
         return "p"
-    if part == "level":
-        return ".1%"
+    if part == "level":  # 99.96 % must not become 100.0 %
+        digits = (n for n in range(1, 9) if round(100 * value, n) < 100)
+        return f".{next(digits, 1)}%"
     if selector.get("field") == "power":
         return ".0%"
     if op == "cost" and value >= 100:

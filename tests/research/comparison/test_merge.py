@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from jaxlab.errors import ConfigError
-from jaxlab.research.comparison import clones, merge
+from jaxlab.research.comparison import merge
 from jaxlab.research.types import ToolError
 from tests.research.support.projects import GIT, read_files, shell
 
@@ -61,9 +61,9 @@ def test_an_unknown_revision_gets_its_remedy(make_project, tmp_path):
     fork_history(make_project, random.Random(0), 1, 1)
     checkout = clone_project(tmp_path / "checkout", "--depth 1 --no-single-branch")
     with pytest.raises(ConfigError, match="no commit base; write origin/base "):
-        clones.resolve_commit(checkout, "base")
+        merge.resolve_commit(checkout, "base")
     with pytest.raises(ConfigError, match="is shallow.*depth of 2"):
-        clones.resolve_commit(checkout, "HEAD^")
+        merge.resolve_commit(checkout, "HEAD^")
 
 
 def test_a_missing_merge_base_gets_its_remedy(make_project, tmp_path):

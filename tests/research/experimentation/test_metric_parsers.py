@@ -6,11 +6,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from jaxlab.errors import UserError
-from jaxlab.research import verbs
 from jaxlab.research.experimentation import metric_parsers
 from jaxlab.research.experimentation.metric_parsers import UnreadableMetricError
-from tests.research.support.study import repository
 
 
 def read_last(text, kind="output", metric="loss"):
@@ -51,23 +48,18 @@ def test_non_finite_metrics_become_strings():
 
 
 LINES = [
-    *("loss={}", "  loss: {}", "Average loss: {}, Accuracy: 9871/10000 (99%)"),
+    *("loss={}", "  loss: {}", "Test: loss: {}, Accuracy: 9871/10000 (99%)"),
     *("\x1b[1mloss\x1b[0m: \x1b[32m{}\x1b[0m", "{{'loss': {}, 'epoch': 1.0}}"),
     *("\r 9%|█| 9/99 [00:01<00:09, 9.1it/s, loss=7]\r99%|█| [9it/s, loss={}]",),
-    *("The final loss = {}.", "(loss={})", "loss={},acc=0.5", "loss={}/acc=0.5"),
-    *("loss: {} ± 0.1", "loss: {}+-0.1", "loss: {} - 2s/epoch", "loss={} k=5"),
-    *("loss: {}...done", "train loss: 7, val loss: {}", '  "loss": {},', "loss={} s=1"),
+    *("INFO loss = {}.", "(loss={})", "loss={},acc=0.5", "net=mlp loss={}"),
+    *("loss: {} ± 0.1", "loss: {} - 2s/epoch", "loss={} k=5"),
+    *("loss: {}...done", "loss: {}\ntrain loss: 7", '  "loss": {},', "loss={} s=1"),
     *("loss: {}\nSaved loss=0.25.ckpt", "loss: {}\nStopped on loss: patience is over"),
     *("loss: {} | 100 steps", "loss: {} / acc: 0.5", "loss: {} hours_left: 3"),
 ]
 FORMS = [
     *("{!r}", "{:.17e}", "{:_}", "{:,.8f}", "np.float64({!r})", "[{!r}]", "{!r}%"),
-    *(
-        "tensor({!r}, device='cuda:0')",
-        "Array({!r}, dtype=float32)",
-        "{!r}s",
-        "{!r} ms",
-    ),
+    *("tensor({!r}, device='cuda:0')", "Array({!r}, dtype=float32)", "{!r} tokens/s"),
 ]
 
 
@@ -90,15 +82,13 @@ def test_printed_value_is_read_in_any_form_and_place(line, value, form, minus):
     [
         ("throughput: 12,345.0", "throughput", 12345),
         ("speed: 999.5\nspeed: 12,345", "speed", 12345),
-        ("speed: 12\u202f345,5", "speed", 12345.5),
-        ("speed: 12.3k tokens/s", "speed", 12300),
         ("loss: 0,25", "loss", 0.25),
         ("loss: 1.234", "loss", 1.234),
         ("  RMSE: 0.79\n  MAE: 0.6", "rmse", 0.79),
         ("loss: 1\nLoss: 2", "loss", 1),
         ("Test accuracy: 97.1%\nTrain accuracy: 99%", "Test accuracy", 97.1),
-        ("Test Accuracy (%): 97.1", "test_accuracy", 97.1),
-        ("Average loss: 0.03, Accuracy: 9871/10000 (99%)", "accuracy", 0.9871),
+        ("Test Accuracy (%): 97.1", "test_accuracy_(%)", 97.1),
+        ("Average loss: 0.03, Accuracy: 9871/10000 (99%)", "Average loss", 0.03),
         ("Acc@1: 76.1 Acc@5: 92", "Acc@1", 76.1),
         ("step 5: train loss 1.9, val loss 2.0", "val loss", 2),
         ("│   test_acc    │   0.98   │", "test_acc", 0.98),
@@ -127,8 +117,9 @@ def test_printed_metric_is_found(text, metric, value):
         ),
         *("1.2 x 10^-3", "1.2×10⁻³", "1.2 e-3", "0.3 -> 0.2", "1.2 million", "12 k"),
         *("1m30s", "1h 20m", "1 min 30 s", "[0.3, 0.4]", "tensor([1., 2.])", "<0.001"),
-        *("None", "N/A", "", "-", "0.3.1", "0.3abc", "0.3 (best loss: 0.2)", "(0.3)"),
-        *("900ms\nloss: 1.2s", "<tf.Tensor: numpy=0.3>", "tensor([1.,", "[0.3,"),
+        *("None", "N/A", "", "-", "0.3.1", "0.3abc", "(0.3)"),
+        *("900 ms", "1.2s", "12.3k", "9871/10000", "12\u202f345,5"),
+        *("<tf.Tensor: numpy=0.3>", "tensor([1.,", "[0.3,"),
     ],
 )
 def test_unreadable_last_value_is_never_replaced_by_an_earlier_one(value):
@@ -179,22 +170,13 @@ def test_unreadable_metric_in_a_file_fails(tmp_path, kind, text):
 
 def test_counters_keep_their_count(tmp_path):
     log = tmp_path / "stdout.log"
-    log.write_text("epoch: 3/10 step: 1,200 tokens: 1.5M " + json.dumps({"iter": 4}))
+    log.write_text("epoch: 3/10 step: 1,200 tokens: 1.5e6 " + json.dumps({"iter": 4}))
     budget = metric_parsers.read_budget({}, {log: "output"})
     assert budget == {"epoch": 3, "step": 1200, "tokens": 1.5e6, "iter": 4}
 
 
-@pytest.mark.slow
-@pytest.mark.requires("scipy", "matplotlib")
-def test_scores_in_different_units_are_not_compared(tmp_path):
-    config = """
-    command = "echo latency: {time} with seed {seed}"
-    metric = "latency"
-    metrics = "output"
-    fields = { time = "900ms" }
-    """
-    root = repository(tmp_path / "project", {"fit.toml": config})
-    verbs.open(tmp_path / "study", str(root / "fit.toml"))
-    with pytest.raises(UserError, match="wrote latency in ms and s"):
-        verbs.try_(tmp_path / "study", "Slower.", {"time": "1.2s"})
-    assert verbs.try_(tmp_path / "study", "Faster.", {"time": "0.8ms"})["kept"]
+def test_a_longer_name_is_not_the_metric(tmp_path):
+    (log := tmp_path / "stdout.log").write_text("val loss: 3\ntrain loss: 0.1\n")
+    metric_parsers.convert_metrics(log, "output", 0, tmp_path / "out", "loss")
+    status = metric_parsers.classify_metrics(tmp_path / "out", "loss")
+    assert status == ("failed", "it wrote no 'loss'; it has train loss, val loss")

@@ -150,7 +150,8 @@ def test_litellm_needs_an_address(server, monkeypatch):
         ("openai-responses:m", "https://host.example/v1", ""),
         ("anthropic:m", "https://api.anthropic.com", "ANTHROPIC_API_KEY"),
         ("anthropic:m", "https://proxy.example/v1", ""),
-        ("deepseek:m", "https://host.example/v1", "DEEPSEEK_API_KEY"),
+        ("deepseek:m", "https://host.example/v1", ""),
+        ("deepseek:m", "http://127.0.0.1:8000/v1", "DEEPSEEK_API_KEY"),
         ("together:m", "https://proxy.example/v1", ""),
     ],
 )

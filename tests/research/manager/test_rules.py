@@ -9,7 +9,7 @@ import pytest
 from jaxlab.errors import UserError
 from jaxlab.research import continuation
 from jaxlab.research.experimentation import preregistration, runner
-from jaxlab.research.ideation import next_plan, question_parser, question_rewriter
+from jaxlab.research.ideation import next_plan, question_parser
 from jaxlab.research.review import checks
 from jaxlab.research.types import Budget, BudgetSpent, NeedsHuman, ToolError
 from tests.research.support.study import TRAINER, study, write_config
@@ -113,90 +113,6 @@ FIELDS = dict(
     layers=4,
     inner_steps=48,
 )
-
-
-@pytest.mark.parametrize(
-    ("asked", "read_as"),
-    [
-        (
-            "Is a cosine schedule better than a constant learning rate for gpt_tiny?",
-            "does gpt_tiny with schedule=cosine match gpt_tiny with schedule=constant",
-        ),
-        (
-            "What learning rate should I use?",
-            "sweep lr over 0.0017, 0.005, 0.015 of gpt_tiny",
-        ),
-        (
-            "Should I use a batch size of 8 or 16?",
-            "does gpt_tiny with batch=8 match gpt_tiny with batch=16",
-        ),
-        (
-            "Does warm-up matter for gpt_dp?",
-            "does gpt_dp with warmup=40 match gpt_dp with warmup=0",
-        ),
-        (
-            "Can I double the batch if I double the learning rate?",
-            "does gpt_tiny with lr=0.01, batch=16 match gpt_tiny",
-        ),
-        (
-            "does qk norm make training more stable at high learning rates",
-            "does gpt_tiny with qk_norm=true, lr=0.015 match gpt_tiny with "
-            "qk_norm=false, lr=0.015",
-        ),
-        (
-            "how many steps between exchanges can I afford with noloco",
-            "sweep inner_steps over 48, 96, 192, 384 of gpt_noloco",
-        ),
-        (
-            "Is int8 on the wire as good as float32?",
-            "does gpt_noloco with wire=int8 match gpt_noloco with wire=float32",
-        ),
-        (
-            "Does NoLoCo lose anything against data parallel?",
-            "does gpt_noloco match gpt_dp",
-        ),
-        (
-            "How does loss scale with model width from 64 to 256?",
-            "scale width over 64, 128, 256 of gpt_tiny",
-        ),
-        (
-            "Is my learning rate of 6e-4 too high?",
-            "does gpt_tiny with lr=6e-4 match gpt_tiny with lr=0.0002",
-        ),
-        (
-            "Is the loss the same with batch=16 and with batch=1 and accumulate=16?",
-            "does gpt_tiny with batch=16 match gpt_tiny with batch=16, accumulate=16",
-        ),
-        (
-            "Does gpt_tiny with batch=32 give more throughput than with batch=16?",
-            "does gpt_tiny with batch=32 match gpt_tiny with batch=16 by "
-            "time/tokens_per_second",
-        ),
-        (
-            "Does weight_decay=0 hurt?",
-            "does gpt_tiny with weight_decay=0 match gpt_tiny",
-        ),
-        ("Does the result of the last study hold with 2x the batch?", None),
-        (
-            "What learning rate should I use with batch=32?",
-            "sweep lr over 0.0017, 0.005, 0.015 of gpt_tiny with batch=32",
-        ),
-        ("Is lr=1 better than lr=2 or lr=3?", None),
-        (
-            "Does a batch of 16 help after 3 epochs?",
-            "does gpt_tiny with batch=16 match gpt_tiny",
-        ),
-        ("Why does my loss jump with a batch of 300?", None),
-        ("wider or deeper, which helps more?", None),
-        ("Why is my loss going up after step 300?", None),
-    ],
-)
-def test_free_text_questions_are_rewritten(asked, read_as):
-    configs = {name: name for name in ("gpt_tiny", "gpt_noloco", "gpt_dp")}
-    parsed = question_rewriter.rewrite_question(
-        asked.rstrip("?"), configs, lambda config: FIELDS
-    )
-    assert parsed == read_as
 
 
 def test_question_without_configs_is_parsed_by_keywords(tmp_path):

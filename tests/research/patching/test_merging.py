@@ -25,7 +25,7 @@ def apply_winner(folder, users_code):
         tries.append(repository.hash_files(root, ["fit.py"]))
     (root / "fit.py").write_text(users_code)
     files = repository.hash_files(root, ["fit.py"])
-    merge = Merger(repository).apply_edits(files, [Edit(*tries)], goal=tries[1])
+    merge = Merger(repository).apply_edits(files, [Edit(*tries)])
     (root / "fit.py").write_bytes(repository.read_blob(merge.files["fit.py"]))
     return merge
 
@@ -39,3 +39,8 @@ def test_later_edit_of_the_winners_line_is_kept(tmp_path):
     merge = apply_winner(tmp_path, format_code(lr=3, workers=1))
     assert (merge.conflicts, merge.overlaps) == ([], ["fit.py"])
     assert (tmp_path / "project/fit.py").read_text() == format_code(lr=3, workers=1)
+
+
+def test_edit_beside_the_winners_line_is_a_conflict(tmp_path):
+    code = format_code(lr=1, workers=1).replace("\n", "\n# Mine.", 1)
+    assert apply_winner(tmp_path, code).conflicts == ["fit.py"]
