@@ -246,7 +246,7 @@ def replay(
     """
     study = fold_events(read_journal(normalize_path(recorded) / "journal.jsonl"))
     _require_agents(study.options, recorded)
-    if study.format != study_format.LATEST:
+    if not study.format.replays:
         raise UserError(
             f"{recorded} ran by an earlier release's rules; replay it with jaxlab "
             f"{study_format.REPLAYING_RELEASE}, or check it with `verify`"

@@ -1,7 +1,7 @@
 """The versions of a study, and how the files of an earlier one are read.
 
-Only a study of the latest version is resumed or replayed. An earlier one continues in a
-new study, but still verifies and shows as it did. No other module compares versions.
+Only a study of the latest version is resumed. An earlier one continues in a new study,
+but still verifies and shows as it did. No other module compares versions.
 """
 
 import dataclasses
@@ -32,6 +32,10 @@ class StudyFormat:
 
     version: int
 
+    replays = _Since(4)
+    """Its calls act as today's do, apart from `tests_on_holdout`."""
+    tests_on_holdout = _Since(5)
+    """Every test of a program uses its holdout, and not only `confirm`'s."""
     announces_interrupts = _Since(4)
     """An agent's transcript has a notice of each interrupt."""
     measures_budgets = _Since(3)

@@ -1497,8 +1497,14 @@ READERS = {
         "postgres": lambda: read_postgres(resumes=False),
         "postgres.resumed": read_postgres,
         "continued_study": read_continued_study,
+        "continued_study.replayed": lambda: rerun_study(
+            "replayed", "replay", "studies/finished", "--into=replayed"
+        ),
         "continued_study.resumed": lambda: rerun_study(
-            "studies/stopped", "resume", "studies/stopped", "--budget=turns=400"
+            "studies/stopped-continued",
+            "resume",
+            "studies/stopped",
+            "--budget=turns=400",
         ),
     },
     "v8": {

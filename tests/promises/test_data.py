@@ -14,8 +14,9 @@ from pathlib import Path
 
 import pytest
 
+from jaxlab import research
+from jaxlab.errors import UserError
 from jaxlab.islands.membership.leases import PROTOCOL_VERSION
-from jaxlab.research.patching import sandbox
 from tests.promises import read_samples
 from tests.research.support.shortcuts import take_shortcuts
 from tests.rl.support.requirements import needs_browser
@@ -197,53 +198,19 @@ def test_supervisor_resumes_in_stored_folder(extract, version):
     assert resumed["generation"] == stored["generation"] + 1
 
 
-def replay_study(study, *flags):
-    """Replays a study into `replayed`; returns the completed process."""
-    read_samples.copy_package()
-    return read_samples.run_research("replay", study, "--into=replayed", *flags)
-
-
-def read_files(folder, *patterns):
-    """Returns the text of the matching files, by path relative to `folder`."""
-    paths = [path for pattern in patterns for path in Path(folder).glob(pattern)]
-    assert paths
-    return {str(path.relative_to(folder)): path.read_text() for path in paths}
-
-
-# A replay copies the recorded runs, so it only calls the trainer with --dry-run.
-DRY_RUN_TRAINER = """import json, pathlib, sys
-config = json.loads(pathlib.Path(sys.argv[1]).read_text().strip().strip('"'))
-print(json.dumps({"config": config, "data": "none"}))
-"""
-# The config of an arm of the study of v1, which its archive lacks.
-ARM = """{"seed": 0, "steps": 3, "level": %s, "shared": 0.05, "noise": 0.01,
-"seconds": 0.0, "salt": "a", "diverge": 0, "crash": 0, "model": {"vocab": null}}"""
-
-
-@pytest.mark.slow
-def test_v1_study_replays_to_a_paper(extract):
-    extract("v1", "study")
-    for name, level in (("a", 2.0), ("b", 1.5)):
-        Path(f"{name}.py").write_text(f'"""{ARM % level}"""\n')
-    Path("tests").mkdir()
-    Path("tests/fake_trainer.py").write_text(DRY_RUN_TRAINER)
-    process = replay_study("studies/first")
-    assert process.returncode == 0, process.stdout
-    assert not read_samples.verify_study("replayed")["findings"]
-    files = "plans/*.json", "runs/*/result.json", "runs/*/metrics.jsonl"
-    assert read_files("replayed", *files) == read_files("studies/first", *files)
-
-
-@pytest.mark.slow
-@pytest.mark.requires("git")
-@pytest.mark.parametrize("mode", ["strict", "order"])
-def test_v2_study_replays_to_a_paper(extract, mode):
-    if reason := sandbox.check():
-        pytest.skip(f"no sandbox here: {reason}")
-    extract("v2", "patch_study")
-    subprocess.run(["git", "init", "--quiet", "project"], check=True)
-    process = replay_study("studies/patch", *(["--order"] if mode == "order" else []))
-    assert process.returncode == 0, process.stdout
-    files = "plans/*.json", "patches/*.patch"
-    assert read_files("replayed", *files) == read_files("studies/patch", *files)
-    assert not read_samples.verify_study("replayed")["findings"]
+@pytest.mark.parametrize(
+    ("version", "sample", "folder"),
+    [
+        ("v1", "study", "studies/first"),
+        ("v2", "patch_study", "studies/patch"),
+    ],
+)
+def test_replay_names_the_release_for_an_earlier_study(
+    extract, version, sample, folder
+):
+    extract(version, sample)
+    with pytest.raises(UserError, match="replay it with jaxlab 0.9.0"):
+        research.replay(folder, "replayed")
+    assert not Path("replayed").exists()
+    assert research.resume(folder).code == 0, "it has finished"
+    assert not Path(f"{folder}-continued").exists()

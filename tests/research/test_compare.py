@@ -209,7 +209,8 @@ def test_a_test_that_cannot_fail_is_refused(make_project):
 
 @pytest.mark.slow
 def test_a_holdout_that_trains_runs_the_change_of_the_command(make_project):
-    fit = "import sys\nprint('loss=', float(sys.argv[1]) * (1000 + int(sys.argv[-1]) % 7))"
+    fit = "import sys\nnoise = int(sys.argv[-1]) % 7\n"
+    fit += "print('loss=', float(sys.argv[1]) * (1000 + noise))"
     toml = describe_program("PYTHON fit.py 1", 'holdout = "PYTHON fit.py 1 test"')
     make_project({"fit.py": fit, "fit.toml": toml})
     shell(f"git tag base && sed -i '1s/py 1/py 9/' fit.toml && {GIT} commit -qam One")

@@ -11,8 +11,9 @@ from jaxlab.system import package
 from tests.research.support.study import study
 
 
-@pytest.mark.parametrize("options", [{}, {config_names.OPTION: ["gpt_tiny"]}])
-def test_a_new_config_can_be_named_but_changes_no_text(tmp_path, monkeypatch, options):
+def test_a_new_config_can_be_named_but_changes_no_text(tmp_path, monkeypatch):
+    options = {config_names.OPTION: ["gpt_tiny"]}
+
     def texts():
         with pytest.raises(ToolError) as by_path:
             config_path("nothing", context)

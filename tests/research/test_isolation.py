@@ -1,4 +1,4 @@
-"""A run changes none of the user's files or packages, and reveals none of their keys."""
+"""A run changes none of the user's files or packages, and reveals no key."""
 
 import os
 import venv

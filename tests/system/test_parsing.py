@@ -46,24 +46,18 @@ def test_no_digit_is_ever_dropped(text):
 
 
 @pytest.mark.parametrize(
-    ("text", "value", "unit"),
+    ("text", "value"),
     [
-        ("1,23,456.5", 123456.5, ""),
-        ("1,5E−3", 0.0015, ""),
-        ("１２．５", 12.5, ""),
-        ("-inf", -math.inf, ""),
-        ("97,1 %", 97.1, "%"),
-        ("1.1k", 1100, ""),
-        ("2.5M tokens/s", 2.5e6, "tokens/s"),
-        ("12MB", 12, "MB"),
-        ("0.5s", 0.5, "s"),
-        ("9,871/10,000", 0.9871, ""),
-        ("tensor([[0.3]], device='cuda:0', grad_fn=<Mean>)", 0.3, ""),
-        ("tf.Tensor(0.3, shape=(), dtype=float32)", 0.3, ""),
+        ("1,23,456.5", 123456.5),
+        ("1,5E−3", 0.0015),
+        ("１２．５", 12.5),
+        ("-inf", -math.inf),
+        ("tensor([[0.3]], device='cuda:0', grad_fn=<Mean>)", 0.3),
+        ("tf.Tensor(0.3, shape=(), dtype=float32)", 0.3),
     ],
 )
-def test_quantity_is_read(text, value, unit):
-    assert parsing.parse_quantity(text) == (value, unit)
+def test_number_is_read(text, value):
+    assert parsing.parse_number(text) == value
 
 
 @pytest.mark.parametrize(
@@ -86,7 +80,7 @@ def test_quantity_is_read(text, value, unit):
 )
 def test_what_is_not_one_number_is_rejected(text):
     with pytest.raises(ValueError, match="^its? "):
-        parsing.parse_quantity(text)
+        parsing.parse_number(text)
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,7 @@
 """Builds the result of `compare` from the runs of its two sides."""
 
 import json
+import math
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -102,7 +103,8 @@ def _describe_runs(workspace: Workspace, plan: StoredPlan, count: int) -> Json:
     """Returns each side's mean score on the first seeds; None if a run diverged."""
     result: Json = {"metric": plan["metric"]}
     for side, scores in analysis.metric_by_arm(workspace, plan).items():
-        result[side] = {"score": analysis.round_metric(scores[:count].mean())}
+        mean = float(scores[:count].mean())
+        result[side] = {"score": mean if math.isfinite(mean) else None}
     return result | {
         "data": history.describe_data(plan),
         "seeds": plan["seeds"][:count],

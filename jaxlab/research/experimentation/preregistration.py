@@ -183,10 +183,11 @@ def check_environment(context: Context, plan: StoredPlan) -> None:
         )
 
 
-def uses_holdout(resolved: Mapping[str, Any], metric: str) -> bool:
+def uses_holdout(context: Context, resolved: Mapping[str, Any], metric: str) -> bool:
     """Returns whether any test of these arms is scored by their `holdout` commands."""
     programs = [arm.get("program", {}) for arm in resolved.values()]
-    return all("holdout" in x and x["metric"] == metric for x in programs)
+    have_holdout = all("holdout" in x and x["metric"] == metric for x in programs)
+    return have_holdout and context.workspace.format.tests_on_holdout
 
 
 def _resolve_plan(context: Context, plan: Plan) -> StoredPlan:
@@ -195,7 +196,7 @@ def _resolve_plan(context: Context, plan: Plan) -> StoredPlan:
         for info in resolved.values():  # see `jaxlab.inference.scoring`
             if {"snapshot", "change"} <= set(info) and info["config"]["type"] == "Run":
                 info["rescore"] = True
-    if plan.comparisons and uses_holdout(resolved, plan.metric):
+    if plan.comparisons and uses_holdout(context, resolved, plan.metric):
         plan = dataclasses.replace(plan, holdout=plan.holdout or 1)  # see `register`
     for info in resolved.values() if plan.holdout else ():
         info |= {"holdout": True, "rescore": "program" not in info}

@@ -194,7 +194,7 @@ def _propose_main(
         reference = _best_arm(usable, experiment["direction"])
     fraction = SWEEP_ALPHA_FRACTION if experiment["kind"] == "sweep" else 1.0
     alpha = experiment["alpha"] * fraction
-    if preregistration.uses_holdout(pilot["resolved"], pilot["metric"]):
+    if preregistration.uses_holdout(context, pilot["resolved"], pilot["metric"]):
         # As `confirm` does, it leaves half for later tests on this holdout.
         remaining = preregistration.remaining_alpha(context)
         alpha = alpha_spending.default_alpha(max(remaining, alpha_spending.MIN_ALPHA))

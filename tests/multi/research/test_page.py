@@ -13,12 +13,14 @@ from urllib.parse import urlsplit
 
 import pytest
 
+from jaxlab import research
 from jaxlab.commands.research import main
 from jaxlab.research import verbs
 from jaxlab.research.manager.interventions import unread_messages
 from jaxlab.research.storage.journal import open_journal, read_journal
 from jaxlab.research.storage.workspace import open_workspace
 from jaxlab.research.types import GateResult
+from tests.research.support.projects import describe_program
 from tests.research.support.runs import edit, unpack_example
 from tests.research.support.study import repository
 from tests.research.support.toy import drive, release_runs, toy_gates
@@ -354,3 +356,67 @@ def test_dashboard_leads_with_the_answer_and_what_awaits_the_user(tmp_path, fold
         size = {"width": 360, "height": 700, "deviceScaleFactor": 1}
         tab.call("Emulation.setDeviceMetricsOverride", mobile=False, **size)
         assert tab.get("document.documentElement.scrollWidth") <= 360
+
+
+@pytest.mark.slow
+@needs_browser
+def test_each_click_sends_one_command_and_no_draft(tmp_path, folder):
+    ws = open_workspace(folder, create=True)
+    click = "document.querySelector('{}').dispatchEvent(new MouseEvent('click', {}))"
+    sent = "document.getElementById('sent').textContent"
+    with open_journal(folder / "journal.jsonl") as journal:
+        with serve_dashboard(folder) as url:
+            tab = Tab(url, tmp_path / "profile")
+            tab.wait_for("document.getElementById('state').textContent == 'starting'")
+            assert not tab.get("document.getElementById('usage').textContent")
+            journal.append("driver", "study", question="?", options={"model": "rule"})
+            journal.append("experiment", "run_start", run="a")
+            ws.write_json("runs/a/result.json", {"status": "done"})
+            tab.wait_for("document.body.innerText.includes('1 run done')")
+            tab.get("document.getElementById('text').value = 'also try'")
+            tab.get(click.format("[data-command=pause]", "{detail: 1}"))
+            tab.wait_for(f"{sent}.startsWith('sent: pause')")
+            tab.get(click.format("[data-command=pause]", "{detail: 2}"))
+            tab.get("[1, 2].forEach(() => document.getElementById('say').click())")
+            tab.wait_for(f"{sent}.startsWith('sent: say')")
+        with closing(tab):
+            tab.get(click.format("[data-command=stop]", "{detail: 1}"))
+            tab.wait_for(f"{sent} == 'not sent: the server does not answer'")
+    messages = [(message.command, message.text) for message in unread_messages(ws)]
+    assert messages == [("pause", ""), ("say", "also try")]
+
+
+@pytest.mark.slow
+@needs_browser
+def test_a_retraction_marks_the_paper_as_outdated(tmp_path):
+    with tarfile.open(ROOT / "tests/promises/v4/git_study.tar.xz") as archive:
+        archive.extractall(tmp_path, filter="tar")
+    study = tmp_path / "studies/git"
+    assert verbs.paper(study, "# A title\n\n## Abstract\n\nWe tried.\n")["ok"]
+    notes = "document.getElementById('paper-notes')"
+    with serve_dashboard(study) as url, closing(Tab(url, tmp_path / "profile")) as tab:
+        link = tab.wait_for(f"{notes}.querySelector('[href*=supplement]')?.href")
+        assert tab.get(f"fetch('{link}').then(r => r.text())").startswith("%PDF")
+        assert "outdated" not in tab.get(f"{notes}.innerText")
+        verbs.retract(study, 1, "A leak.")
+        tab.wait_for(f"{notes}.innerText.includes('outdated: try 1 was retracted')")
+
+
+@pytest.mark.slow
+@needs_browser
+def test_each_message_shows_what_the_rules_did_about_it(tmp_path, folder):
+    config = tmp_path / "fit.toml"
+    config.write_text(describe_program("echo loss={seed}{x}", "fields.x = 1"))
+    question = f"Does x=1 beat x=2 for {config}?"
+    settings = research.Settings(autonomy="approve-plan", patience=0.0)
+    assert research.run(question, folder, settings=settings).code == 5
+    for text in "also try y=7", "also try x=3", "Hurry":
+        research.say(folder, text)
+    assert research.resume(folder).code == 5
+    with serve_dashboard(folder) as url, closing(Tab(url, tmp_path / "profile")) as tab:
+        tab.wait_for("document.querySelectorAll('#said i').length == 3")
+        said = tab.get(
+            "[...document.querySelectorAll('#said i')].map(i => i.innerText)"
+        )
+    assert "no single field 'y'" in said[0] and said[0].startswith("Not done")
+    assert said[1] == "Done: it is in plan 2" and said[2] != "unread"

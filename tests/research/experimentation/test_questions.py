@@ -44,7 +44,7 @@ def read(tmp_path, configs):
 READ = """
 Does lr=0.01 beat lr=0.02 for gpt_dp.toml? | lr=0.01; lr=0.02
 compare gpt_tiny with lr=1e-3 and gpt_dp with lr=3e-3 | lr=0.001; lr=0.003
-compare gpt_tiny with lr=1e-3 and batch=4, dp, and noloco at H=2 | lr=0.001 batch=4; ; inner_steps=2
+compare gpt_tiny with lr=1e-3 and batch=4, dp, and gpt_noloco at H=2 | lr=0.001 batch=4; ; inner_steps=2
 compare gpt_tiny with lr=1e-3 with dp | lr=0.001;
 compare gpt_tiny vs dp with steps=9, batch=2 | steps=9 batch=2; steps=9 batch=2
 does gpt_tiny with tokenizer=bpe:512 match gpt_tiny | tokenizer=bpe:512;
@@ -116,7 +116,7 @@ def test_modifiers_apply_to_forms_and_options(read):
 def test_each_setting_of_a_comparison_reaches_its_arm(read):
     rng = random.Random(0)
     for _ in range(30):
-        names = rng.sample(["gpt_tiny", "dp", "noloco"], rng.randint(2, 3))
+        names = rng.sample(["gpt_tiny", "dp", "gpt_noloco"], rng.randint(2, 3))
         wanted, words = [], []
         for i, name in enumerate(names):
             fields = rng.sample(["batch", "steps", "warmup"], rng.randint(i == 0, 2))
@@ -148,7 +148,9 @@ def test_begun_study_keeps_the_form_to_which_its_question_was_rewritten(
     ],
 )
 def test_request_is_not_followed_in_part(tmp_path, configs, message):
-    with study(tmp_path, "compare dp, noloco, gpt_tiny", configs=configs) as context:
+    with study(
+        tmp_path, "compare dp, gpt_noloco, gpt_tiny", configs=configs
+    ) as context:
         next_plan.follow_up(context, register_plan=True)
         assert next_plan.follow_up(context, f"m1: {message}")["next"] == "none"
         assert next_plan.follow_up(context, "m2: also try lr=0.1.")["next"] == "amend"

@@ -12,7 +12,7 @@ def test_sporadic_failure_is_repeated_once(tmp_path):
     faults = {"once": {"failures": 1}, "twice": {"failures": 2}, "all": {"crash": 1}}
     configs = {name: write_config(tmp_path, name, **x) for name, x in faults.items()}
     arms = [{"name": name, "config": path} for name, path in configs.items()]
-    with study(tmp_path / "ws", configs=[*configs.values()], protocol=3) as context:
+    with study(tmp_path / "ws", configs=[*configs.values()]) as context:
         preregistration.propose_plan(
             context, "eval/loss", "lower", arms, seeds=[1, 2], stage="pilot"
         )

@@ -14,7 +14,6 @@ from jaxlab.research.llm.agent_models import assign_models, parse_flags
 from jaxlab.research.llm.client import ModelFailure
 from jaxlab.research.llm.retries import Retries
 from jaxlab.research.storage.state import fold_events
-from jaxlab.research.study_format import LATEST, StudyFormat
 from jaxlab.research.types import NeedsHuman
 from tests.research.support.client import events_of, respond_in_order, run_with_server
 from tests.research.support.server import RawResponse, chat_completion, fake_server
@@ -125,10 +124,10 @@ def test_a_specs_model_inherits_no_other_servers_key(caplog):
     for name, model in ("trainer", "openai:b"), ("measurer", "anthropic:c"):
         agents[name] = dataclasses.replace(agents[name], model=model)
     study = ModelOptions("openai:a", "http://localhost/v1", "FIRST", window=9000)
-    models = assign_models(study, agents, LATEST)
+    models = assign_models(study, agents)
     assert models["trainer"] == ModelOptions("openai:b", study.base_url, "FIRST")
     assert models["measurer"] == ModelOptions("anthropic:c")
-    assert assign_models(study, agents, StudyFormat(3))["trainer"] == study
+    assert assign_models(ModelOptions(), agents)["trainer"] == ModelOptions()
     assert "trainer asks for openai:b" in caplog.text
 
 

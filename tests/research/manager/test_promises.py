@@ -94,7 +94,7 @@ def test_rules_do_or_skip_a_removed_agents_work(removed):
     """Follows the manager to its `finish`, and again after a request."""
     parts = builtin_registry()
     parts.remove(removed)
-    agents = configure_registry(parts, {"protocol": 2}).agents
+    agents = configure_registry(parts, {}).agents
     tools, others = agents.pop("manager").tools, dict.fromkeys(agents, "")
     done, said = [], ()
     for first in (0, 1):
@@ -148,15 +148,14 @@ def test_who_may_read_and_change_the_code():
     if why := sandbox.check():
         pytest.skip(f"no sandbox here: {why}")
 
-    def holders(tool, parts, protocol=2):
-        options = {"allow_code": True, "protocol": protocol}
+    def holders(tool, parts):
+        options = {"allow_code": True}
         agents = configure_registry(parts, options).agents
         return {name for name, spec in agents.items() if tool in spec.tools}
 
     parts = builtin_registry()
     readers = {"ideation", "experiment", "writer", "reviewer"}
     assert holders("read_code", parts) == readers
-    assert holders("read_code", parts, protocol=1) == {"experiment"}
     assert holders("propose_patch", parts) == {"experiment"}
     parts.remove("experiment")
     assert holders("propose_patch", parts) == {"manager"}
@@ -168,9 +167,7 @@ def test_patches_stack_on_the_studys_only_program(tmp_path):
         "fit.py": "y = 1\n",
     }
     root = repository(tmp_path / "project", files)
-    with study(
-        tmp_path / "ws", configs=[str(root / "fit.toml")], protocol=2
-    ) as context:
+    with study(tmp_path / "ws", configs=[str(root / "fit.toml")]) as context:
         assert code_tools.read_code(context, str(root / "fit.py"))["text"] == "y = 1"
         parent = ""
         for old, new in ("12", "23"):

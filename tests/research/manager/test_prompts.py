@@ -10,17 +10,16 @@ from jaxlab.research.manager.registry import (
     configure_registry,
 )
 from jaxlab.research.patching import sandbox
-from jaxlab.research.study_format import LATEST
 from tests.research.support.study import study
 
 
-def collect_prompts(monkeypatch, protocol):
+def collect_prompts(monkeypatch):
     """Returns each agent's purpose, instructions and tools, with all options on."""
     monkeypatch.setattr(sandbox, "check", lambda: None)
     registry = builtin_registry()
     registry.literature = str
     registry.tool(driver.finish, driver.delegate)
-    options = {"protocol": protocol, "allow_code": True, "literature": True}
+    options = {"allow_code": True, "literature": True}
     registry, rows = configure_registry(registry, options), []
     for spec in registry.agents.values():
         tools = tool_definitions((*spec.tools, "finish"), registry.tools)
@@ -31,7 +30,7 @@ def collect_prompts(monkeypatch, protocol):
 
 
 def test_agents_see_the_question_and_every_arguments_description(monkeypatch):
-    for _, prompt, tools in collect_prompts(monkeypatch, LATEST.version):
+    for _, prompt, tools in collect_prompts(monkeypatch):
         assert "Is it so?" in prompt
         for name, description, schema in tools:
             assert "Args:" not in description

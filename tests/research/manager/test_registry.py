@@ -12,7 +12,6 @@ from jaxlab.errors import ConfigError
 from jaxlab.research.manager.registry import builtin_registry, configure_registry
 from jaxlab.research.patching import sandbox
 from jaxlab.research.storage.journal import read_journal
-from jaxlab.research.study_format import LATEST
 from tests.research.support.runs import assert_verifies, run_study
 from tests.support import ROOT
 
@@ -134,7 +133,7 @@ def test_plugin_in_one_file_names_every_builtin_tool(tmp_path, monkeypatch, caps
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setattr(sandbox, "check", lambda: "")  # no code runs here
-    consent = {"allow_code": True, "literature": True, "protocol": LATEST.version}
+    consent = {"allow_code": True, "literature": True}
     tools = tuple(configure_registry(builtin_registry(), consent).tools)
     source = plugin_source().replace('("read", "label_noise")', repr(tools))
     (tmp_path / "mine.py").write_text(source)
