@@ -153,7 +153,7 @@ class History:
             mock.patch.object(
                 preregistration, "plan_code_hash", lambda plan: str(self.version)
             ),
-            mock.patch.object(runtime, "is_tracked", lambda context: False),
+            mock.patch.object(runtime, "read_environment", lambda options, plan: {}),
         ):
             yield
 

@@ -203,7 +203,7 @@ def simulate_loops(
             mock.patch.object(arms, "resolve_arm", resolve_arm),
             mock.patch.object(preregistration, "resolve_arm", resolve_arm),
             mock.patch.object(preregistration, "plan_code_hash", lambda plan: "fixed"),
-            mock.patch.object(runtime, "is_tracked", lambda context: False),
+            mock.patch.object(runtime, "read_environment", lambda options, plan: {}),
         ):
             results.append(simulate_loop(problem, f"loop{number}", rules))
     summary: dict[str, Any] = {rule: {} for rule in results[0]}

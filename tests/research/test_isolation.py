@@ -9,8 +9,8 @@ import pytest
 from jaxlab.commands import research as command
 from jaxlab.errors import UserError
 from jaxlab.research import verbs
-from jaxlab.research.experimentation import dotenv_files, file_versions
-from jaxlab.research.patching import copies
+from jaxlab.research.experimentation import dotenv_files
+from jaxlab.research.patching import copies, file_versions
 from tests.research.support.projects import GIT, describe_program, read_files, shell
 
 KEY = "dummy/0123456789+abcdef"

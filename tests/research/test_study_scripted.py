@@ -95,7 +95,7 @@ def test_example_patch_applies_to_jaxlab(tmp_path):
     root = patches.repository_root(patches.Path(patches.__file__))
     diff = patches.edits_to_diff(root, GPT_TINY.edits)
     assert patches.validate_patch(diff)["files"] == ["jaxlab/optim/adamw.py"]
-    patches.make_tree(root, diff, tmp_path / "tree")
+    patches.make_tree(root, diff, tmp_path / "tree", lambda name: True)
     code = (tmp_path / "tree/jaxlab/optim/adamw.py").read_text()
     compile(code, "adamw.py", "exec")
     assert "optax.chain(centred(), tx)" in code

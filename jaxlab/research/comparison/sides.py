@@ -16,7 +16,6 @@ from typing import Any
 
 from jaxlab.research.comparison import checkouts, merge
 from jaxlab.research.experimentation import (
-    file_versions,
     program_commands,
     program_files,
     program_inputs,
@@ -24,7 +23,14 @@ from jaxlab.research.experimentation import (
 )
 from jaxlab.research.experimentation.command_lines import split_command
 from jaxlab.research.experimentation.program_schema import Program, load_program
-from jaxlab.research.patching import copies, outputs, patches, untracked, working_tree
+from jaxlab.research.patching import (
+    copies,
+    file_versions,
+    outputs,
+    patches,
+    untracked,
+    working_tree,
+)
 from jaxlab.research.types import Arm, ToolError
 
 _BUILD_SUFFIXES = ".py", ".so", ".dylib"

@@ -9,8 +9,7 @@ import hashlib
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
-from jaxlab.research.experimentation import file_versions
-from jaxlab.research.patching import copies, untracked
+from jaxlab.research.patching import copies, file_versions, untracked
 
 Hashes = dict[str, dict[str, str]]
 """The hash of each "copied" and of each "shared" input, by its path."""

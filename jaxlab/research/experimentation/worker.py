@@ -47,11 +47,11 @@ if __name__ == "__main__":
 
 from jaxlab.research.experimentation import (
     dotenv_files,
-    file_versions,
     metric_parsers,
     opened_files,
     row_files,
 )
+from jaxlab.research.patching import file_versions
 
 GRACE_SECONDS = 10.0  # seconds between SIGTERM, on which a trainer saves, and SIGKILL
 _PR_SET_PDEATHSIG = 1

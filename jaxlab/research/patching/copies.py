@@ -13,7 +13,7 @@ import stat
 from collections.abc import Callable
 from pathlib import Path
 
-from jaxlab.research.experimentation import file_versions
+from jaxlab.research.patching import file_versions
 from jaxlab.research.storage.journal import hash_json
 from jaxlab.research.types import ToolError
 from jaxlab.system import files, logs

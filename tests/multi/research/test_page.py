@@ -416,7 +416,7 @@ def test_each_message_shows_what_the_rules_did_about_it(tmp_path, folder):
     with serve_dashboard(folder) as url, closing(Tab(url, tmp_path / "profile")) as tab:
         tab.wait_for("document.querySelectorAll('#said i').length == 3")
         said = tab.get(
-            "[...document.querySelectorAll('#said i')].map(i => i.innerText)"
-        )
+            "[...document.querySelectorAll('#said i')].map(i => i.innerText).join('|')"
+        ).split("|")
     assert "no single field 'y'" in said[0] and said[0].startswith("Not done")
     assert said[1] == "Done: it is in plan 2" and said[2] != "unread"

@@ -184,7 +184,7 @@ def test_placeholders_and_paths_are_substituted(tmp_path):
     )
     config = resolved["config"] | {"seed": 7}
     launch = program_commands.program_launch_spec(
-        resolved["program"], config, Path("/runs/1")
+        resolved["program"], config, Path("/runs/1"), Path("/runs/1/work")
     )
     assert launch["command"] == [
         *("run.sh", "x=2", "--to=/runs/1/work", str(tmp_path / "fit.py"), "--on"),

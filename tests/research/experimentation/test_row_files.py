@@ -39,7 +39,7 @@ def test_row_scores_are_read_in_any_format_and_paired_by_id():
         ("mean", "id,loss\na,1\na,1", "repeats the id"),
         ("mean", "id,loss\na,1,5\nb,1,5", "more cells"),
         ("mean", "loss\n1,500\n1,500", "decimals or thousands"),
-        ("mean", "loss\n1ms\n1s", "another unit"),
+        ("mean", "loss\n1ms\n1s", "row 1 has no number 'loss'"),
         ("mean", "1", "fewer than two"),
         ("mean", "1\n3", 'mean is 2, but loss is 1; .* set statistic = "rmse"'),
         ("mean", "target,prediction\n1,1\n1,1", 'set statistic = "rmse"'),

@@ -97,42 +97,6 @@ def test_arms_match_the_budget_that_the_question_names(tmp_path, question, wante
             assert [arm["overrides"] for arm in arms] == wanted
 
 
-FIELDS = dict(
-    lr=0.005,
-    batch=8,
-    warmup=40,
-    weight_decay=0.1,
-    clip=1.0,
-    b2=0.95,
-    ema=None,
-    z_loss=0.0,
-    heads=2,
-    kv_heads=None,
-    length=128,
-    width=192,
-    layers=4,
-    inner_steps=48,
-)
-
-
-def test_question_without_configs_is_parsed_by_keywords(tmp_path):
-    fields = {"lr": 0.1, "dtype": "float32", "batch": 8}
-    config = write_config(tmp_path, "mine", **fields)
-    for question, arms in (
-        ("Is bf16 as good as f32?", ["mine+dtype=bfloat16", "mine+dtype=float32"]),
-        ("Compare a batch of 4 with one of 8", ["mine+batch=4", "mine+batch=8"]),
-    ):
-        with study(tmp_path / arms[0], question, configs=[config]) as context:
-            assert [
-                a["name"] for a in question_parser.parse_question(context)["arms"]
-            ] == arms
-    with study(tmp_path / "ws", "wider or more lr?", configs=[config]) as context:
-        with pytest.raises(
-            ToolError, match="nearest is 'sweep lr over 0.033, 0.1, 0.3"
-        ):
-            question_parser.parse_question(context)
-
-
 def test_ablations(tmp_path):
     parsed = parse_question(tmp_path, "ablate noise=0, shared=0 of gpt_a with steps=2")
     assert [a["name"] for a in parsed["arms"]] == ["full", "noise=0", "shared=0"]
@@ -144,6 +108,7 @@ def test_ablations(tmp_path):
     ("question", "options", "missing"),
     [
         ("What is the meaning of life?", {}, "cannot read"),
+        ("What learning rate should I use?", {}, "cannot read"),
         ("Does llama beat gpt_a?", {}, "'llama' names no config"),
         ("Does gpt match gpt_a?", {}, "'gpt' names several configs"),
         ("compare gpt_a", {}, "compared with"),
@@ -177,14 +142,14 @@ def test_arms_with_many_settings_can_be_compared(tmp_path):
     assert plans[-1]["comparisons"]
 
 
-def test_question_interpretation_is_logged(tmp_path):
+def test_estimate_precedes_the_first_run(tmp_path):
     from jaxlab.research import study as studies
     from jaxlab.research.manager.driver import Settings
 
     log_lines, config = [], write_config(tmp_path, "mine", lr=0.1)
     options = {"trainer": str(TRAINER), "configs": [config]}
     settings = Settings(budget=Budget(runs=1))
-    question = "What learning rate should I use?"
+    question = "sweep lr over 0.033, 0.1, 0.3 of mine"
     studies.run(
         question,
         tmp_path / "ws",
@@ -192,8 +157,7 @@ def test_question_interpretation_is_logged(tmp_path):
         settings=settings,
         log_fn=log_lines.append,
     )
-    assert "question interpreted as: sweep lr over 0.033, 0.1, 0.3 of mine" in log_lines
-    # The estimate precedes the first run, and is capped by the budget.
+    # The budget caps it.
     assert "it takes 1 run; how long one takes is known after the first" in log_lines
 
 

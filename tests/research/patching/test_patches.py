@@ -149,6 +149,6 @@ def test_patch_can_create_files(tmp_path):
         "added": 1,
         "removed": 0,
     }
-    patches.make_tree(tmp_path, diff, tmp_path / "trees/x")
+    patches.make_tree(tmp_path, diff, tmp_path / "trees/x", lambda name: True)
     assert (tmp_path / "trees/x/a/b.py").read_text() == "x = 1"
     assert json.dumps(diff)
