@@ -23,7 +23,13 @@ import numpy as np
 from benchmarks.common.report import print_report
 from benchmarks.research.improvement_loop import ALPHA, make_context, resolve_arm
 from jaxlab.research import continuation, improvement
-from jaxlab.research.experimentation import arms, preregistration, runner, runtime
+from jaxlab.research.experimentation import (
+    arms,
+    preregistration,
+    project_code,
+    runner,
+    runtime,
+)
 from jaxlab.research.statistics import analysis, history
 from jaxlab.research.storage.journal import Event
 from jaxlab.research.tool import Context
@@ -149,10 +155,11 @@ class History:
         with (
             mock.patch.object(runner, "run_all", self.run_all),
             mock.patch.object(arms, "resolve_arm", resolve_arm),
-            mock.patch.object(preregistration, "resolve_arm", resolve_arm),
+            mock.patch.object(preregistration, "_resolve_with_data", resolve_arm),
             mock.patch.object(
                 preregistration, "plan_code_hash", lambda plan: str(self.version)
             ),
+            mock.patch.object(project_code, "hash_projects", lambda plan: {}),
             mock.patch.object(runtime, "read_environment", lambda options, plan: {}),
         ):
             yield

@@ -30,7 +30,13 @@ import numpy as np
 
 from benchmarks.common.report import print_report
 from jaxlab.research import improvement
-from jaxlab.research.experimentation import arms, preregistration, runner, runtime
+from jaxlab.research.experimentation import (
+    arms,
+    preregistration,
+    project_code,
+    runner,
+    runtime,
+)
 from jaxlab.research.statistics.attempts import fold_attempts
 from jaxlab.research.storage.journal import Event
 from jaxlab.research.storage.workspace import Workspace
@@ -201,8 +207,9 @@ def simulate_loops(
         with (
             mock.patch.object(runner, "run_all", problem.run_all),
             mock.patch.object(arms, "resolve_arm", resolve_arm),
-            mock.patch.object(preregistration, "resolve_arm", resolve_arm),
+            mock.patch.object(preregistration, "_resolve_with_data", resolve_arm),
             mock.patch.object(preregistration, "plan_code_hash", lambda plan: "fixed"),
+            mock.patch.object(project_code, "hash_projects", lambda plan: {}),
             mock.patch.object(runtime, "read_environment", lambda options, plan: {}),
         ):
             results.append(simulate_loop(problem, f"loop{number}", rules))

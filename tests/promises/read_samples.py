@@ -334,13 +334,19 @@ def read_study(folder: str) -> dict[str, Any]:
 
 
 def resume_study(folder: str) -> dict[str, Any]:
-    """Resumes a study that ran out of budget, up to its reviewed paper."""
-    from jaxlab.research.manager.driver import Settings
-    from jaxlab.research.study import locate_successor, resume
-    from jaxlab.research.types import Budget
+    """Resumes a study that ran out of budget, up to its reviewed paper.
 
-    ending = resume(folder, settings=Settings(Budget(runs=60)))
-    return verify_study(str(locate_successor(folder))) | {"code": ending.code}
+    It continues in a new study, which needs the trainer and the configs again.
+    """
+    from tests.research.support.study import TRAINER, write_config
+
+    copy_package()
+    Path("tests").mkdir()
+    shutil.copy(TRAINER, "tests")
+    for name, level in ("a", 2.0), ("b", 1.5):
+        write_config(Path(), name, level=level)
+    process = run_research("resume", folder, "--budget=runs=60", "--budget=turns=400")
+    return verify_study(f"{folder}-continued") | {"code": process.returncode}
 
 
 def read_lora() -> dict[str, Any]:

@@ -147,8 +147,14 @@ def test_sample_matches_recorded_values(extract, request, version, sample):
     with fork_processes():
         values = read_samples.read(version, sample)
     if (version, sample) == ("v1", "study"):
-        # A resumed study gets today's paper, which has more facts.
-        assert values["second, on"]["facts"] >= recorded["second, on"].pop("facts")
+        # The study that continues it has runs of its own, and today's paper.
+        for name in "facts", "runs":
+            assert values["second, on"][name] >= recorded["second, on"].pop(name)
+    if (version, sample) == ("v7", "continued_study.resumed"):
+        # The study that continues it tests on the holdout, and so has other numbers.
+        kept = "p1.", "p2.verdict.fit+x=1_vs_fit+x=3.found"
+        results = recorded["results"].items()
+        recorded["results"] = {k: v for k, v in results if k.startswith(kept)}
     for study in (recorded, values) if "claims" in recorded else ():
         study["claims"] = {k: read_claim(v) for k, v in study["claims"].items()}
     lines = list(find_differences(recorded, values))

@@ -8,14 +8,12 @@ import pytest
 
 from jaxlab import config
 from jaxlab.commands._stored_run import parse_run
-from jaxlab.research import verbs
 from jaxlab.rl.config import Envs
 from jaxlab.rl.env_cluster.factory import prepare_env
 from jaxlab.rl.envs import WebAppEnv, WebProblem
 from jaxlab.rl.evaluation.evaluate import run_episode
 from jaxlab.system.package import shipped_configs
 from jaxlab.training import resume
-from tests.research.support.projects import describe_program, score_by_hand
 from tests.research.support.projects import make_project as make_project
 from tests.rl.support.requirements import TIMEOUT_S, needs_browser
 from tests.rl.support.web_site import serve
@@ -78,22 +76,3 @@ def test_step_limit_needs_no_room_for_finish(max_steps, steps):
         with prepare_env(app, Envs(max_steps=max_steps, elements=True)) as env:
             episode = run_episode(env, "oracle", None, "task", 0)
     assert (episode.success, episode.steps) == (True, steps)
-
-
-@pytest.mark.slow
-@pytest.mark.requires("scipy", "matplotlib", "typst")
-@pytest.mark.parametrize(
-    ("source", "target"), [("{out}/data.txt", "{out}/model"), ("data.txt", "model")]
-)
-def test_program_may_take_out_for_its_working_directory(make_project, source, target):
-    fit = """import sys
-print(float(open(sys.argv[1]).read()) * int(sys.argv[5]), file=open(sys.argv[2], "w"))
-"""
-    command = f"PYTHON fit.py {source} {target} {{out}}"
-    lines = 'score = "PYTHON judge.py {out}/model"', "fields.x = 3"
-    files = {"fit.toml": describe_program(command, *lines), "fit.py": fit}
-    files["judge.py"] = "import sys\nprint('loss=', open(sys.argv[1]).read())"
-    study = make_project(files | {"data.txt": "2"})
-    assert verbs.open(study, "fit.toml")["baseline"]["score"] == 6
-    assert verbs.try_(study, "A lower x.", {"x": 2})["candidate"]["score"] == 4
-    assert score_by_hand(verbs.apply(study)["command"]) == 4

@@ -533,6 +533,8 @@ def _resolve_program(
 def _resolve_config(
     arm: Arm, path: Path, options: dict[str, Any], prefix: list[str]
 ) -> dict[str, Any]:
+    if not path.is_file():
+        raise ToolError(f"arm {arm.name}: there is no config {path}")
     command = [*prefix, *trainer_command(trainer_path(options)), str(path)]
     for name, value in arm.overrides.items():
         if not re.fullmatch(r"[a-z_][a-z0-9_]*(\.[a-z_][a-z0-9_]*)*", name):
