@@ -111,7 +111,7 @@ def check_settings(run: Any, stored: Mapping[str, Any], step: int) -> None:
     name = changed[0]
     field = name.replace("method.", "optimizer.").removesuffix(".type")
     flag = rename_flag(f"--{field}", run).replace("_", "-")
-    remedy = "train longer" if is_finished else "resume"
+    remedy = "raise --steps or --epochs" if is_finished else "resume"
     raise UserError(
         f"{run.out} has trained {step} steps with {flag} {before[name]}, not "
         f"{after[name]}; pass another --out for a new run, or {remedy} with "

@@ -39,7 +39,7 @@ from jaxlab.data.manifest import Entry, Manifest
 from jaxlab.data.readers import RECORD_SUFFIXES, format_suffix, wrap_read_errors
 from jaxlab.data.report import Report
 from jaxlab.data.sharded_array import map_files
-from jaxlab.data.splits import assign_files
+from jaxlab.data.splits import assign_files, split_from_name
 from jaxlab.errors import UserError
 from jaxlab.storage import AnyPath, as_path, is_url
 from jaxlab.system import releases
@@ -313,11 +313,13 @@ def _describe_files(manifest: Manifest) -> list[CorpusFile]:
         splits = assign_files([entry.name for entry in entries])
     total = sum(entry.size for entry in entries)
 
-    def is_optional(entry: Entry) -> bool:
+    def is_optional(entry: Entry, is_split: bool) -> bool:
         """Returns whether a file may be there for another purpose, such as a test."""
         suffix = format_suffix(entry.path)
-        if suffix in RECORD_SUFFIXES:
-            return suffix in TABLE_SUFFIXES and len(entries) > 1
+        if suffix in TABLE_SUFFIXES:
+            return len(entries) > 1
+        if suffix in RECORD_SUFFIXES and (entry.size > _SCRIPT_BYTES or is_split):
+            return False
         return manifest.kind == "folder" and entry.size < total / 2
 
     return [
@@ -325,7 +327,7 @@ def _describe_files(manifest: Manifest) -> list[CorpusFile]:
             path=entry.path,
             name=entry.name,
             split=split,
-            optional=is_optional(entry),
+            optional=is_optional(entry, is_split=bool(split_from_name(entry.name))),
             size=entry.size,
         )
         for entry, split in zip(entries, splits, strict=True)

@@ -332,3 +332,13 @@ def test_a_runs_folder_is_no_part_of_a_corpus(corpus, files):
     assert after.meta["location"] == before.meta["location"]
     assert any("in the folder of a run" in line for line in after.meta["manifest"])
     assert "A log" in read_text("runs/gpt/logs/*.txt")
+
+
+def test_a_small_record_file_of_another_kind_is_left_out_with_a_message():
+    write_dataset()
+    write("set/seed_tasks.jsonl", '{"id": 1, "instances": []}')
+    assert read_text("set") == read_text("set/data/train.jsonl")
+    assert "seed_tasks.jsonl, line 1: no field" in load("set")[1]
+    os.rename("set/seed_tasks.jsonl", "set/valid.jsonl")
+    with pytest.raises(UserError, match="valid.jsonl, line 1: no field"):
+        load("set")

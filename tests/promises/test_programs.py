@@ -38,7 +38,6 @@ BREAKS = {
     "`IslandLoop`": (r"\.IslandLoop: the argument 'options' has no default",),
     "`Checkpoints.orbax`": (r"\.Checkpoints: the argument ('orbax'|.* is not number)",),
     "`Recorder.record_gc_pauses`": (r"\.record_gc_pauses is gone",),
-    "`Context.format`": (r"\.Context\.format is gone",),
     "the extra `baselines`": ("^extras: baselines ",),
     "`SHARD`": ("^targets of make: SHARD ",),
 }

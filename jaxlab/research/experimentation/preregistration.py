@@ -187,7 +187,7 @@ def uses_holdout(context: Context, resolved: Mapping[str, Any], metric: str) -> 
     """Returns whether any test of these arms is scored by their `holdout` commands."""
     programs = [arm.get("program", {}) for arm in resolved.values()]
     have_holdout = all("holdout" in x and x["metric"] == metric for x in programs)
-    return have_holdout and context.workspace.format.tests_on_holdout
+    return have_holdout and context.format.tests_on_holdout
 
 
 def _resolve_plan(context: Context, plan: Plan) -> StoredPlan:
