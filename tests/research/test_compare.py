@@ -193,7 +193,7 @@ def test_a_leftover_or_stored_output_is_never_scored(project):
     toml = Path("fit.toml").read_text().replace("judge.py 8", "judge.py 8 guess")
     commit("named", {"fit.toml": ("", toml), "guess": ("", "5")})
     commit("silent", {"fit.py": ("", "pass")}, parent="named")
-    with pytest.raises(UserError, match="HEAD does not run: scoring failed.*guess"):
+    with pytest.raises(UserError, match="HEAD does not run.*: scoring failed.*guess"):
         verbs.compare("named", "silent", seeds=2, require="not-worse")
 
 

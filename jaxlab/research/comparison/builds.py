@@ -84,15 +84,13 @@ def check_imports(checkout: Path, side: Side) -> None:
     """Raises `ToolError` if a run could get the project's code from elsewhere."""
     remedy = (
         f"add a command that builds or installs each tree to {side.program.path.name}, "
-        'as in setup = "pip install --no-deps .", and commit that to BASE'
+        'as in setup = "pip install --no-deps -e .", and commit that to BASE'
     )
     if side.program.setup:
         remedy = f"make `setup` in {side.program.path.name} install it"
     else:
         for name in sides.list_withheld(checkout, side):
-            if name.endswith(
-                (".so", ".dylib")
-            ):  # a program may do without it, silently
+            if name.endswith(sides.COMPILED_SUFFIXES):  # a program may do without it
                 raise ToolError(f"{name} is built from your checkout; {remedy}")
     pythons = find_pythons(side, split_command(side.program.command))
     installed = _list_installed_modules(pythons, checkout, side)

@@ -140,8 +140,8 @@ def describe_withheld(checkout: Path, side: Side) -> str:
     if not (names := sides.list_withheld(checkout, side)):
         return ""
     return (
-        f"runs lack the ignored {', '.join(names[:8])}; list inputs under `data` in "
-        f"{side.program.path.name}, or build them by `setup`"
+        f"runs lack the ignored {', '.join(names[:8])}; list data under `data` in "
+        f"{side.program.path.name}, and build code by `setup`"
     )
 
 

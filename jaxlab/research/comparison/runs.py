@@ -28,6 +28,8 @@ logger = logs.get_logger(__name__)
 Json = dict[str, Any]
 Run = tuple[Side, int]
 """A side and a seed."""
+_LOG_CHARACTERS = 4000
+"""So much of the end of a failed `setup`'s output is shown."""
 
 
 def name_run(side: Side, seed: int) -> str:
@@ -48,7 +50,6 @@ class Runner:
     def set_up(self, side: Side) -> Side:
         """Returns a side after its `setup`; raises `ToolError` if that fails."""
         if words := split_command(side.program.setup):
-            logger.info(f"setting up {side.name.upper()}")
             side = builds.add_layers(self.checkout, side)
             variables = [f"{name}={value}" for name, value in side.variables.items()]
             launch = {
@@ -59,6 +60,9 @@ class Runner:
             run = f"{side.name}-setup"
             self._execute({run: lambda _: launch})
             if reason := self._describe_failure(run):
+                log = self.workspace.root / "runs" / run / "stdout.log"
+                if log.exists():  # in CI, it goes with the runner
+                    logger.info(log.read_text(errors="replace")[-_LOG_CHARACTERS:])
                 raise ToolError(f"`setup` of {side.name.upper()} failed: {reason}")
         untracked.create_output_folders(self.checkout, side.root)
         builds.check_imports(self.checkout, side)
@@ -76,7 +80,10 @@ class Runner:
             )
         for side, seed in runs:
             if reason := self._describe_failure(name_run(side, seed)):
-                raise ToolError(f"{side.name.upper()} does not run: {reason}")
+                raise ToolError(
+                    f"{side.name.upper()} does not run with its committed files, its "
+                    f"data and what `setup` builds: {reason}"
+                )
 
     def _describe_failure(self, run: str) -> str:
         """Returns why a run has no result, or ""; a divergence is a result."""

@@ -33,8 +33,9 @@ from jaxlab.research.patching import (
 )
 from jaxlab.research.types import Arm, ToolError
 
-_BUILD_SUFFIXES = ".py", ".so", ".dylib"
-"""Ignored files with these suffixes are made from the project's sources."""
+COMPILED_SUFFIXES = ".so", ".dylib"
+_COMPILED_MARKS = b"\x7fELF", b"\xcf\xfa\xed\xfe"
+"""The first bytes of a program on Linux and on macOS."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -174,16 +175,15 @@ def _add_inputs(
 
 
 def _is_build(path: Path, data: list[Path]) -> bool:
-    """Returns whether an untracked file is code or a program, and not under `data`."""
-    is_code = path.suffix in _BUILD_SUFFIXES or _is_executable(path)
-    return is_code and not any(map(path.is_relative_to, data))
-
-
-def _is_executable(path: Path) -> bool:
-    if not path.is_file() or not os.access(path, os.X_OK):
-        return False
-    with path.open("rb") as file:  # some file systems mark all files as executable
-        return file.read(4).startswith((b"#!", b"\x7fELF", b"\xcf\xfa\xed\xfe"))
+    """Returns whether an untracked file is compiled, or a script outside of `data`."""
+    start = b""
+    if path.is_file() and os.access(path, os.X_OK):
+        with path.open("rb") as file:  # some file systems mark all files as executable
+            start = file.read(4)
+    if path.suffix in COMPILED_SUFFIXES or start in _COMPILED_MARKS:
+        return True
+    is_script = path.suffix == ".py" or start.startswith(b"#!")
+    return is_script and not any(map(path.is_relative_to, data))
 
 
 def remove_leftovers(pair: list[Side], written: list[str]) -> bool:

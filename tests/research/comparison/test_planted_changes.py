@@ -182,7 +182,12 @@ def test_setup_compiles_each_tree_for_a_python_outside_any_environment(
     subprocess.run("cc -shared -o fast.so fast.c".split(), cwd=project, check=True)
     with pytest.raises(UserError, match="fast.so is built from your checkout.*setup"):
         check(project)
-    toml = (project / "fit.toml").read_text() + 'setup = "sh build.sh"'
+    toml = (project / "fit.toml").read_text() + 'data = ["fast.so"]\n'
+    commit(project, {"fit.toml": toml})
+    commit(project, {"README.md": "A fast model."})
+    with pytest.raises(UserError, match="fast.so is built from your checkout.*setup"):
+        check(project)
+    toml = toml.replace('data = ["fast.so"]', 'setup = "sh build.sh"')
     commit(project, {"fit.toml": toml})
     commit(project, {"fast.c": "int error() { return 25; }"})
     assert check(project)["verdict"] == "worse"
