@@ -45,7 +45,7 @@ _SCALAR = re.compile(
 
 def open_text(
     binary: Any, encoding: str | None = None, errors: str = "strict"
-) -> "io.TextIOWrapper[io.BufferedReader]":
+) -> io.TextIOWrapper:
     """Opens bytes as text, without a byte order mark; a line feed ends each line.
 
     With `encoding` None, the first bytes decide between UTF-8, UTF-16 and UTF-32.
