@@ -244,8 +244,11 @@ class Gossip:
     inner_steps: int = 1
     """local steps for each exchange (H), which divide the traffic"""
     correct_drift: bool = field(default=False, kw_only=True)
-    """correct each replica's gradient for its lasting difference from the others', if
-    they have different data; sends a tenth of a bit more per parameter and step"""
+    """correct each replica's gradient as for NoLoCo, which steer makes unnecessary;
+    sends a tenth of a bit more per parameter and step"""
+    steer: bool = field(default=True, kw_only=True)
+    """correct for the replicas' own data, and take steps as long as data parallelism's;
+    a run of jaxlab 0.9 or earlier resumes without"""
 
     def learning_rate(self, steps: int) -> optax.Schedule:
         """Returns the inner optimizer's schedule, if it has one."""
@@ -265,22 +268,27 @@ class Gossip:
     ) -> Strategy:
         """Returns the gossip strategy, whose neighbors do not depend on `seed`.
 
-        `momentum` and `direct` default to those of the `release` that began the run.
+        `momentum`, `direct` and `steer` follow the `release` that began the run.
         """
         from jaxlab.strategies import first_moment
         from jaxlab.strategies.gossip import make_gossip
 
-        if type(self.inner) is AdamW and self.inner.b1 == 0:
+        is_plain = type(self.inner) is AdamW and self.inner.b1 == 0
+        if is_plain:
             # The first moment then equals the gradient, so it need not be stored.
             tx = first_moment.omit(tx)
         names = "bits", "inner_steps", "momentum", "direct", "overlap", "fan_out"
         options = {name: getattr(self, name) for name in names}
         options["axis_size"] = saved or mesh.shape["replica"]
         options["release"] = release
-        is_unset = self.momentum is None and self.direct is None
-        # The defaults suit an optimizer without momentum, and measuring takes seconds.
-        should_measure = is_unset and find_momentum(self.inner) != 0
-        return make_gossip(tx, mesh, options, should_measure, self.correct_drift)
+        return make_gossip(
+            tx,
+            mesh,
+            options,
+            is_plain=is_plain,
+            steer=self.steer and not releases.is_before(release, "0.10"),
+            corrects_drift=self.correct_drift,
+        )
 
 
 OuterOptimizer = NoLoCo | Gossip

@@ -1,18 +1,23 @@
-"""Measures `correct_drift` on replicas that each have their own data.
+"""Measures gossip, NoLoCo and islands on replicas that each have their own data.
 
     python -m benchmarks.noloco.drift > drift.json    # resumes
 
-Four replicas train on one device, with AdamW and with Muon. There are two problems:
+Replicas train on one device, with AdamW and with Muon. There are three problems:
 
-- `classes`: a linear classifier of 128 classes, of which each replica has a quarter.
+- `classes`: a linear classifier of 128 classes, of which each of four replicas has a
+  quarter. `classes16` divides the same examples among sixteen replicas.
 - `text`: a byte-level GPT, for which each replica has one of four kinds of text:
   Python, English documentation, C headers and Perl. It needs the Debian packages
   python3-doc, linux-libc-dev and perl.
 
 With `own` data, a replica sees only its part. With `shuffled` data, the same examples
-of a step are dealt out at random, so data parallelism has one result for both. Each
-case gets the best of four learning rates, on a seed for tuning only. NoLoCo exchanges
-every ten steps. Losses are held out, of the mean model, and by seed.
+of a step are dealt out at random, so data parallelism has one result for both.
+Gossip takes data parallelism's learning rate. Every other case gets the best of
+`RATES`, on a seed for tuning only. NoLoCo exchanges every ten steps. Losses are held
+out, of the mean model, and by seed.
+
+`islands` are two of equal speed on a simulated clock, each with half of the classes or
+of the shuffled examples, and AdamW at data parallelism's rate.
 """
 
 import dataclasses
@@ -27,6 +32,7 @@ import numpy as np
 import optax
 
 from benchmarks.common.report import print_report
+from benchmarks.noloco.support import problems, workers
 from benchmarks.noloco.support.arms import Arm, build_inner
 from benchmarks.noloco.support.cache import load_or_run
 from benchmarks.noloco.support.rivals import AXIS
@@ -39,8 +45,13 @@ from jaxlab.system.flags import parse_options
 REPLICAS = 4
 TUNING_SEED = 100
 SEEDS = 11, 12
-METHODS = "gossip", "corrected gossip", "NoLoCo", "corrected NoLoCo"
-RATES = 0.01, 0.02, 0.04, 0.08
+GOSSIP = {
+    "gossip": {},
+    "gossip 0.1": {"bits": 1, "inner_steps": 10},
+    "unsteered gossip": {"steer": False},
+}
+METHODS = *GOSSIP, "corrected NoLoCo"
+RATES = 0.005, 0.01, 0.02, 0.04, 0.08
 CLASSES = 128
 FEATURES = 256
 CORPORA = "stdlib", "pydocs", "/usr/include/linux", "/usr/share/perl/*/**/*.pm"
@@ -52,6 +63,7 @@ class Problem(NamedTuple):
     """A model, and data that differs between the replicas."""
 
     steps: int
+    replicas: int
     init: Callable[[int], optax.Params]
     sample: Callable[[int], Any]
     """Maps a seed to all examples, as [steps, replicas, examples, ...]."""
@@ -59,7 +71,7 @@ class Problem(NamedTuple):
     evaluate: Callable[[optax.Params], float]
 
 
-def load_classes(steps: int = 300) -> Problem:
+def load_classes(steps: int = 300, replicas: int = REPLICAS) -> Problem:
     """Returns a linear classifier of Gaussian clusters."""
     means = np.random.default_rng(0).standard_normal((CLASSES, FEATURES), "float32") / 4
 
@@ -67,9 +79,8 @@ def load_classes(steps: int = 300) -> Problem:
         rng = np.random.default_rng([1, seed])
         x = means + rng.standard_normal((count, CLASSES, FEATURES), "float32")
         labels = np.tile(np.arange(CLASSES), (count, 1))
-        return x.reshape(count, REPLICAS, -1, FEATURES), labels.reshape(
-            count, REPLICAS, -1
-        )
+        shape = count, replicas, -1
+        return x.reshape(*shape, FEATURES), labels.reshape(shape)
 
     def compute_loss(weight: jax.Array, batch: Any) -> jax.Array:
         x, labels = batch
@@ -79,6 +90,7 @@ def load_classes(steps: int = 300) -> Problem:
     held_out = draw(0, 16)
     return Problem(
         steps=steps,
+        replicas=replicas,
         # Muon takes the arrays of three dimensions, as a GPT's stacked layers have.
         init=lambda seed: jnp.zeros((1, FEATURES, CLASSES)),
         sample=lambda seed: draw(seed, steps),
@@ -105,34 +117,32 @@ def load_text(steps: int = 400) -> Problem:
     def evaluate(params: optax.Params) -> float:
         return statistics.mean(task.loss([params]) for task in tasks)
 
-    return Problem(steps, tasks[0].init, sample, gradient, evaluate)
+    return Problem(steps, REPLICAS, tasks[0].init, sample, gradient, evaluate)
 
 
 @cache
 def load_problem(name: str) -> Problem:
-    """Returns the problem `classes` or `text`."""
-    return {"classes": load_classes, "text": load_text}[name]()
+    """Returns one of the three problems."""
+    many = partial(load_classes, replicas=16)
+    return {"classes": load_classes, "classes16": many, "text": load_text}[name]()
 
 
-def build(method: str, inner: str) -> Any:
+def build(method: str, inner: str, replicas: int) -> Any:
     """Returns a method's optimizer, whose `update` takes the step's `lr`."""
     tx = build_inner(Arm("gossip", inner))
     if method == "data parallel":
         return optax.chain(optax.stateless(lambda g, _: jax.lax.pmean(g, AXIS)), tx)
-    if method.endswith("gossip"):
-        tx = optim.compressed_gossip(tx, axis_size=REPLICAS, track_params=False)
-    else:
-        tx = optim.noloco(tx, axis_size=REPLICAS, inner_steps=10)
-    if method.startswith("corrected"):
-        return optax.chain(optim.correct_drift(axis_size=REPLICAS), tx)
-    return tx
+    if method in GOSSIP:
+        return optim.compressed_gossip(tx, axis_size=replicas, **GOSSIP[method])
+    tx = optim.noloco(tx, axis_size=replicas, inner_steps=10)
+    return optax.chain(optim.correct_drift(axis_size=replicas), tx)
 
 
 @cache
 def compile_training(name: str, method: str, inner: str) -> Any:
     """Returns a function of weights, rates and examples that trains all replicas."""
     problem = load_problem(name)
-    tx = build(method, inner)
+    tx = build(method, inner, problem.replicas)
 
     def step(carry: Any, inputs: Any) -> Any:
         params, state = carry
@@ -182,24 +192,55 @@ def compare(out: str, name: str, inner: str) -> dict[str, Any]:
     """Returns the losses of all methods for one problem and optimizer."""
     score = partial(train, out, name, inner)
 
+    def tune(method: str, data: str) -> float:
+        if method == "gossip":
+            return tune("data parallel", "own")
+        return min(RATES, key=partial(score, method, data, seed=TUNING_SEED))
+
     def measure(method: str, kinds: tuple[str, ...]) -> dict[str, Any]:
         results = {}
         for data in kinds:
-            lr = min(RATES, key=partial(score, method, data, seed=TUNING_SEED))
+            lr = tune(method, data)
             losses = [score(method, data, lr, seed) for seed in SEEDS]
             results[data] = {"lr": lr, "losses": losses}
         return results
 
     results = {"data parallel": measure("data parallel", ("own",))}
     results |= {method: measure(method, ("own", "shuffled")) for method in METHODS}
+    if (name, inner) == ("classes", "adamw"):
+        lr = tune("data parallel", "own")
+        results["islands"] = {
+            data: {"lr": lr, "losses": [train_islands(data, lr, x) for x in SEEDS]}
+            for data in ("own", "shuffled")
+        }
     return {"problem": name, "inner": inner, "methods": results}
+
+
+def train_islands(data: str, lr: float, seed: int) -> float:
+    """Returns the held-out loss of two islands on the classifier."""
+    classes = load_classes(replicas=2)
+
+    def sample(seed: int, count: int) -> list[Any]:
+        batches = load_classes(count, replicas=2).sample(seed)
+        if data == "shuffled":
+            batches = jax.tree.map(shuffle_steps, batches)
+        return list(zip(*batches, strict=True))
+
+    def select(batch: Any, host: int) -> Any:
+        return jax.tree.map(lambda x: x[host], batch)
+
+    gradient = jax.jit(classes.gradient)
+    problem = problems.Problem(classes.init, sample, gradient, classes.evaluate)
+    tx = optim.adamw(optim.learning_rate(lr, classes.steps, warmup=15))
+    train = workers.build_islands(problem, tx, 0.9, "equal islands", select)
+    return round(train(classes.steps, seed), 4)
 
 
 @dataclasses.dataclass(frozen=True)
 class Options:
-    """Held-out losses with and without `correct_drift`, as JSON."""
+    """Held-out losses with own and with shuffled data, as JSON."""
 
-    problems: tuple[str, ...] = ("classes", "text")
+    problems: tuple[str, ...] = ("classes", "classes16", "text")
     """the problems to train on"""
     out: str = "runs/drift_benchmark"
     """folder for finished runs"""

@@ -5,15 +5,17 @@
 Replicas train a byte-level GPT on Python's standard library, on one device, since the
 methods are synchronous and their losses do not depend on the links. Each contender gets
 eight trials on a small model, with a seed and text for tuning only. Its best setting is
-then confirmed with two new seeds:
+then confirmed with two new seeds. Gossip's defaults get no trials, and take data
+parallelism's inner optimizer; one-bit DiLoCo takes MuLoCo's.
 
 - `bits` trains a model of twice the width and a million parameters, at half the rate.
-- `replicas` trains the small model with 4, 16 and 64 replicas, each with the same
-  batch. With sixteen, each contender gets four more trials. With 64, it takes that
-  setting, with the rate raised by `LR_FACTOR` if it rose from four to sixteen, and runs
-  on one seed.
-- `large` trains the model of `bits` with sixteen replicas, on one seed. It takes half
-  an hour, and runs only on request.
+  Gossip does not steer there, and has trials of its own.
+- `replicas` trains the small model with 4 and 16 replicas, each with the same batch.
+  With sixteen, each contender gets four more trials, and MuLoCo four for its outer
+  step. With 64, it takes that setting, with the rate raised by `LR_FACTOR` if it rose
+  from four to sixteen, and runs on one seed.
+- `large` trains the model of `bits` with sixteen replicas, on one seed. It takes an
+  hour, and runs only on request.
 - `clock` trains the small model in four processes on limited links, and needs an idle
   machine. Data parallelism gets the shortest run that reaches gossip's loss, with a
   schedule of that length.
@@ -67,11 +69,16 @@ class Contender(NamedTuple):
     start: Setting
     changes: list[Setting]
     """Three trials, of which each changes the best setting so far."""
+    follows: str = ""
+    """Another contender, whose inner optimizer it takes in place of any trials."""
 
 
 INNER_CHANGES = [{"b1": 0.8}, {"b1": 0.6}]
 """The last two trials of every contender."""
 NO_OUTER_CHANGES = [{"b1": 0.95}, {"lr_factor": 1.2}, {"lr_factor": 1 / 1.2}]
+MULOCO_CHANGES = [{"outer_lr": x} for x in (1.3, 1.6, 2.0)]
+MULOCO_CHANGES += [{"bits": 1, "interval": 18}]
+"""Further trials with sixteen replicas, whose mean and two roundings shorten a step."""
 
 
 def _muloco(interval: int) -> Contender:
@@ -100,25 +107,41 @@ CONTENDERS = {
     "SparseLoCo 0.1": _sparseloco(320, {"interval": 5, "top_k": 80}),
     "MuLoCo 0.1": _muloco(30),
     "SparseLoCo 0.03": _sparseloco(80, {"interval": 10, "top_k": 48}),
+    "DiLoCo 0.1": Contender(dict(method="diloco", interval=18), [], "MuLoCo 0.1"),
+    "unsteered gossip 0.1": _gossip(1, 10, steer=False),
+    "unsteered gossip 0.03": _gossip(1, 30, steer=False),
+    "unsteered gossip 2": _gossip(2, 1, steer=False),
     "gossip 0.1": _gossip(1, 10),
-    "gossip 0.03": _gossip(1, 30),
-    "gossip 2": _gossip(2, 1),
-    "waiting gossip 2": _gossip(2, 1, overlap=False),
+    "gossip 2": Contender(dict(method="gossip"), [], "data parallel"),
 }
-WITH_ADAMW = "data parallel", "NoLoCo", "SparseLoCo 0.1", "gossip 0.1", "gossip 2"
-ROWS = [(x, "muon") for x in CONTENDERS if x != "waiting gossip 2"]
+WITH_ADAMW = [
+    "data parallel",
+    "NoLoCo",
+    "SparseLoCo 0.1",
+    "unsteered gossip 0.1",
+    "unsteered gossip 2",
+]
+ONLY_MUON = ["MuLoCo 0.1", "SparseLoCo 0.03", "unsteered gossip 0.03"]
+ROWS = [(x, "muon") for x in WITH_ADAMW + ONLY_MUON]
 ROWS += [(x, "adamw") for x in WITH_ADAMW]
 SCALING = {
     ("data parallel", "muon"): (4, 16, 64),
     ("gossip 2", "muon"): (4, 16, 64),
-    ("waiting gossip 2", "muon"): (4, 16),
-    ("gossip 0.1", "muon"): (4, 16, 64),
+    ("gossip 0.1", "muon"): (4, 16),
     ("MuLoCo 0.1", "muon"): (4, 16),
+    ("DiLoCo 0.1", "muon"): (4, 16),
     ("data parallel", "adamw"): (4, 16),
     ("gossip 2", "adamw"): (4, 16),
 }
 """The numbers of replicas of each row of `replicas`. SparseLoCo's all-gather would send
 five times as much with sixteen as with four."""
+LARGE_ROWS = [
+    ("data parallel", "adamw"),
+    ("gossip 2", "adamw"),
+    ("unsteered gossip 2", "adamw"),
+    ("MuLoCo 0.1", "muon"),
+    ("DiLoCo 0.1", "muon"),
+]
 
 
 @dataclasses.dataclass(frozen=True)
@@ -166,11 +189,14 @@ def change_setting(setting: Setting, change: Setting) -> Setting:
 
 def tune(out: str, name: str, inner: str, replicas: int = REPLICAS) -> Setting:
     """Returns a contender's best setting for 4, 16 or 64 replicas."""
+    contender = CONTENDERS[name]
+    if contender.follows:
+        other = tune(out, contender.follows, inner, replicas)
+        return contender.start | {x: other[x] for x in {"inner", "lr", "b1"} & {*other}}
     if replicas == 64:
         few, many = (tune(out, name, inner, n) for n in (REPLICAS, 16))
         factor = LR_FACTOR if many["lr"] > few["lr"] else 1
         return change_setting(many, {"lr_factor": factor})
-    contender = CONTENDERS[name]
     score = partial(train, out, TUNING, replicas, seed=TUNING_SEED)
 
     def attempt(best: Setting, change: Setting) -> Setting:
@@ -182,6 +208,8 @@ def tune(out: str, name: str, inner: str, replicas: int = REPLICAS) -> Setting:
     else:
         start = tune(out, name, inner)
         changes = [{"b1": 0.9 if start.get("b1", 0.9) < 0.9 else 0.8}]
+        if start["method"] == "muloco":
+            changes += MULOCO_CHANGES
     best = attempt(start, {"lr_factor": LR_FACTOR})
     best = attempt(best, {"lr_factor": 1 / LR_FACTOR if best is start else LR_FACTOR})
     for change in changes:
@@ -246,9 +274,7 @@ def main(arguments: list[str]) -> None:
             for row, sizes in SCALING.items()
             for n in sizes
         ],
-        "large": lambda: [
-            confirm(out, name, "muon", LARGE, 16) for name in ("gossip 2", "gossip 0.1")
-        ],
+        "large": lambda: [confirm(out, *row, LARGE, 16) for row in LARGE_ROWS],
         "clock": lambda: compare_by_clock(out),
     }
     report = {"benchmark": "gossip"}

@@ -2,18 +2,19 @@
 
     python -m benchmarks.noloco.momentum --out runs.json    # 40 CPU minutes; resumes
 
-Each optimizer's learning rate is tuned for data parallelism on another seed. Every
-recipe keeps that rate, as a user who adds gossip would. The best recipe is chosen on
-the reported seeds, which favors it over the unchanged optimizer.
+Each optimizer's learning rate is tuned for data parallelism on another seed, and the
+unchanged optimizer keeps it. The best recipe is chosen on the reported seeds, which
+favors it.
 
-- `gossip`: four replicas, beside data parallelism on four workers.
+- `gossip`: four replicas, beside data parallelism on four workers. The recipes do not
+  steer, and take that rate times 1, 1.4, 2 or 2.8.
 - `slower island`, `late island`: two islands, of which the second runs at half speed or
   joins halfway. Beside them are the first alone, and data parallelism on two workers.
 
 The GPT has one layer of width 32 and reads `pydocs`; the classifier is an MLP on a
-random teacher's labels. Islands run on a simulated clock. The recipes are `momentum=0`
-for gossip and `inner_momentum=0` for islands, and also an inner momentum of 0 for SGD
-and of 0.3 for AdamW. At these rates, less momentum also helps one machine.
+random teacher's labels. Islands run on a simulated clock. Their recipes are
+`inner_momentum=0`, and an inner momentum of 0.3 for SGD and AdamW. At these rates, less
+momentum also helps one machine.
 """
 
 import dataclasses
@@ -42,6 +43,7 @@ STEPS = 600
 TUNING_SEED = 0
 ACCUMULATION = 4
 PROBLEMS = {"gpt": problems.load_gpt, "classifier": problems.load_classifier}
+RATE_FACTORS = 1, 1.4, 2, 2.8
 CASES = ("gossip", "slower island", "late island")
 
 
@@ -154,9 +156,12 @@ def list_gossip_arms(problem: Problem, family: Family, rate: float) -> Arms:
     """Returns the arms of compressed gossip."""
     tx = family.build(rate, family.decay)
     gossip = partial(workers.build_gossip, problem)
-    recipes = {"momentum=0": gossip(tx, momentum=0.0)}
-    if family.can_lower_decay:
-        recipes["no inner momentum"] = gossip(family.build(rate, 0.0), momentum=0.8)
+    recipes = {
+        f"unsteered at {factor} times the rate": gossip(
+            family.build(factor * rate, family.decay), steer=False
+        )
+        for factor in RATE_FACTORS
+    }
     references = {"4 workers": workers.build_data_parallel(problem, tx, REPLICAS)}
     return Arms(gossip(tx), recipes, references)
 
@@ -164,7 +169,7 @@ def list_gossip_arms(problem: Problem, family: Family, rate: float) -> Arms:
 def list_island_arms(problem: Problem, family: Family, rate: float, case: str) -> Arms:
     """Returns the arms of two islands."""
     tx = family.build(rate, family.decay)
-    pair = partial(workers.build_islands, problem, is_late=case == "late island")
+    pair = partial(workers.build_islands, problem, case=case)
     measured = measure_inner_momentum(tx, problem.init(0), remedy="none is removed")
     recipes = {"inner_momentum=0": pair(tx, 0.0)}
     references = {

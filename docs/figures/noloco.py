@@ -23,6 +23,7 @@ from matplotlib import pyplot as plt  # noqa: E402
 CONTENDERS = {
     "gossip 0.1": ("Gossip, 0.1 bit", "#56B4E9", "s"),
     "MuLoCo 0.1": ("MuLoCo, 0.1 bit", "#E69F00", "^"),
+    "DiLoCo 0.1": ("DiLoCo at one bit, 0.1 bit", "#009E73", "D"),
     "gossip 2": ("Gossip, 2 bits", "#0072B2", "o"),
     "data parallel": ("Data parallelism, 24 to 32 bits", "#777777", "*"),
 }

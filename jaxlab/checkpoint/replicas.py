@@ -30,6 +30,8 @@ _UNSENT = re.compile(r"(^|/)unsent/\d+(/|$)")
 """Gossip's state for one neighbor. Their number depends on that of the replicas."""
 _EXPECTED_PARAMS = re.compile(r"(^|/)expected_params(/|$)")
 """A part of gossip's state that jaxlab 0.4 lacked. Infinity stands for unknown."""
+_STEERING = re.compile(r"(^|/)steering/(control|recent|estimates|is_on)(/|$)")
+"""A part that jaxlab 0.9 lacked. With zeros, a run goes on by its earlier rule."""
 
 
 def adapt(
@@ -77,7 +79,8 @@ def _box_target(target: FlatState, stored: Mapping[str, str]) -> FlatState:
         return target
     count = _parse_shape(types[min(types)])[0]
     # Gossip's state may have more arrays than were stored, as for more neighbors.
-    added = {x for x in missing if _UNSENT.search(x) or _EXPECTED_PARAMS.search(x)}
+    parts = _UNSENT, _EXPECTED_PARAMS, _STEERING
+    added = {x for x in missing if any(part.search(x) for part in parts)}
     plain = types.keys() | added
     mesh = _choose_mesh(target, count)
 
@@ -199,6 +202,7 @@ def _list_initial_values(
         return {}
     missing = [name for name in wanted if name not in stored]
     initial = {name: np.inf for name in missing if _EXPECTED_PARAMS.search(name)}
+    initial |= {name: 0.0 for name in missing if _STEERING.search(name)}
     if may_resize:  # with other neighbors, all replicas continue from one model
         initial |= {name: 0.0 for name in missing if _UNSENT.search(name)}
     return initial

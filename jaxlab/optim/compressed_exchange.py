@@ -1,11 +1,10 @@
 """Sends and receives the message of one exchange of `compressed_gossip`.
 
 A message has one fragment, or one for each neighbor. A fragment holds quantized blocks,
-and after them a sketch of the sender's parameters and the low 16 bits of its count
-of exchanges, so that one permute sends them all.
+and after them a `_Tail`, so that one permute sends them all.
 
 Shape suffixes: f fragments, g blocks, b bytes of a block, s buckets of a sketch, r rows
-of the neighbor table, n replicas.
+of the neighbor table, n replicas, a arrays.
 """
 
 import itertools
@@ -17,7 +16,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jaxlab.optim import gossip, inner_axes, low_bit, sketch
+from jaxlab.optim import gossip, inner_axes, low_bit, sketch, steering
+from jaxlab.optim.gossip_state import GossipSettings
 from jaxlab.optim.outer_update import mask_params
 from jaxlab.optim.pairing import neighbor_table
 
@@ -25,22 +25,6 @@ SMALL_ARRAY = 2**16
 MAX_GATHERED = 2**26
 """Bytes of a message up to which each device of a replica assembles all of it. Sharded,
 it takes less memory, but several collectives for each array."""
-TAIL_BYTES = sketch.BYTES + 2
-"""Bytes of the sketch and the count. The count fits into the sketch's last block."""
-
-
-class GossipSettings(NamedTuple):
-    """The arguments of `compressed_gossip` that configure a step."""
-
-    axis_size: int
-    bits: int
-    momentum: Any
-    direct: Any
-    overlap: bool
-    fan_out: bool | None
-    axis_name: str = "replica"
-    inner_steps: int = 1
-    hold: float = 0.0
 
 
 class Exchange(NamedTuple):
@@ -48,9 +32,23 @@ class Exchange(NamedTuple):
 
     sent: list[jax.Array]
     received: list[jax.Array]
+    control_changes: list[Any]
+    """The steps of `steering`'s controls; None for each without notes."""
     sq_distance: jax.Array
     """Half the squared distance to a partner's parameters; 0 without a partner.
     Unless NaN, it is +inf if the exchange was refused or the counts differ."""
+    replies: Any
+    """The notes from each fragment's partner."""
+
+
+class _Tail(NamedTuple):
+    """The unquantized part of a message, which every fragment repeats."""
+
+    sketch_s: jax.Array
+    """A sketch of the sender's parameters."""
+    short_count: jax.Array
+    """The low 16 bits of its count of exchanges."""
+    notes: steering.Notes | None
 
 
 def exchange(
@@ -58,25 +56,37 @@ def exchange(
     values: list[jax.Array],
     params: list[jax.Array],
     count: jax.Array,
+    notes: steering.Notes | None = None,
 ) -> Exchange:
     """Exchanges quantized `values` with the partner of exchange number `count`."""
-    sent = list(values)
-    received = list(values)
-    sq_distance = jnp.float32(0)
-    for indices in inner_axes.group_by_manual_axes(values, settings.axis_name):
+    fragments = _count_fragments(settings.axis_size, settings.fan_out)
+    groups = inner_axes.group_by_manual_axes(values, settings.axis_name)
+
+    def exchange_group(indices: list[int]) -> Exchange:
         group = [values[i] for i in indices]
-        result = inner_axes.call_on_auto_axes(
+        own = jax.tree.map(lambda x: x[np.array(indices)], notes)
+        replies = jax.tree.map(lambda x: jnp.stack([x] * fragments), own)
+        changes = group if notes else [None] * len(group)
+        return inner_axes.call_on_auto_axes(
             partial(_exchange_message, settings),
             group,
             [params[i] for i in indices],
             count,
-            like=Exchange(group, group, sq_distance),
+            own,
+            like=Exchange(group, group, changes, jnp.float32(0), replies),
         )
-        for position, index in enumerate(indices):
-            sent[index] = result.sent[position]
-            received[index] = result.received[position]
-        sq_distance += result.sq_distance
-    return Exchange(sent, received, sq_distance)
+
+    order = np.argsort(np.concatenate(groups))
+
+    def join(lists: Any) -> list[Any]:
+        joined = list(itertools.chain(*lists))
+        return [joined[i] for i in order]
+
+    results = map(exchange_group, groups)
+    sent, received, changes, sq_distances, replies = zip(*results, strict=True)
+    replies = jax.tree.map(lambda *x: jnp.concatenate(x, 1)[:, order], *replies)
+    sq_distance = jnp.stack(sq_distances).sum()
+    return Exchange(join(sent), join(received), join(changes), sq_distance, replies)
 
 
 def has_partner(settings: GossipSettings, count: jax.Array) -> jax.Array:
@@ -85,14 +95,23 @@ def has_partner(settings: GossipSettings, count: jax.Array) -> jax.Array:
 
 
 def message_bytes(
-    params: optax.Params, axis_size: int, bits: int, fan_out: bool | None = None
+    params: optax.Params,
+    axis_size: int,
+    bits: int,
+    fan_out: bool | None = None,
+    *,
+    steer: bool = True,
+    inner_steps: int = 1,
 ) -> int:
     """Returns the bytes that one replica sends at a time; arrays may be abstract."""
     neighbors = len(neighbor_table(axis_size))
     leaves = jax.tree.leaves(mask_params(params, None))
     blocks = sum(low_bit.count_blocks(x.shape) for x in leaves)
     blocks += -blocks % neighbors
-    blocks += _count_fragments(axis_size, fan_out) * _count_tail_blocks(bits)
+    tail_bytes = sketch.BYTES + 2
+    tail_bytes += steer * steering.count_note_bytes(len(leaves), inner_steps)
+    tail_blocks = -(-tail_bytes // low_bit.block_bytes(bits))
+    blocks += _count_fragments(axis_size, fan_out) * tail_blocks
     return blocks * low_bit.block_bytes(bits) * (axis_size > 1)
 
 
@@ -101,6 +120,7 @@ def _exchange_message(
     values: list[jax.Array],
     params: list[jax.Array],
     count: jax.Array,
+    notes: steering.Notes | None,
 ) -> Exchange:
     """Exchanges arrays in one message."""
     table_rn = neighbor_table(settings.axis_size)
@@ -121,13 +141,14 @@ def _exchange_message(
     # message would then wait for the gradient.
     sketch_s = sketch.sketch_arrays(jax.lax.optimization_barrier(params), _replicate)
 
-    short_count = count.astype(jnp.int16)
-    message_fgb = _append_tail(blocks_fgb, sketch_s, short_count, bits)
+    tail = _Tail(sketch_s, count.astype(jnp.int16), notes)
+    message_fgb = _append_tail(blocks_fgb, tail)
     message_fgb = _shard_blocks(gather(message_fgb))
     row = count % len(table_rn)
     reply_fgb = _shard_blocks(_permute(message_fgb, row, table_rn, settings.axis_name))
-    reply_fgb, sketch_fs, short_count_f = _split_tail(gather(reply_fgb), bits)
-    steps_ahead_f = short_count_f - short_count  # wraps, as the short counts do
+    reply_fgb, tail_fgb = jnp.split(gather(reply_fgb), [blocks_fgb.shape[1]], axis=1)
+    sketch_fs, short_count_f, replies = _read_tails(tail_fgb, like=tail)
+    steps_ahead_f = short_count_f - tail.short_count  # wraps, as the short counts do
 
     own_codes_fgb, own_scale_fg = low_bit.unpack(blocks_fgb)
     reply_codes_fgb, reply_scale_fg = low_bit.unpack(reply_fgb)
@@ -152,7 +173,21 @@ def _exchange_message(
     sq_distance += jnp.where(is_faulty, jnp.inf, 0)  # NaN stays NaN
     sent = decode(own_codes_fgb, own_scale_fg)
     received = decode(reply_codes_fgb, reply_scale_fg)
-    return Exchange(sent, received, sq_distance)
+    if notes is None:
+        return Exchange(sent, received, [None] * len(sent), sq_distance, None)
+
+    # A replica without a partner would otherwise find that it agrees with itself.
+    signs_fas = jnp.where(is_paired_f[:, None, None], replies.signs_as, 0)
+    replies = replies._replace(signs_as=signs_fas)
+    compute = partial(steering.compute_rates, notes, settings=settings)
+    rate_fa = jnp.where(is_valid_f[:, None], jax.vmap(compute)(replies), 0)
+    changes = []
+    for array, (start, stop) in enumerate(bounds):
+        fragment_g = jnp.arange(start, stop) // blocks_fgb.shape[1]
+        rate_g = rate_fa[fragment_g, array]
+        rate = _replicate_small(low_bit.spread(rate_g, values[array].shape))
+        changes.append(rate * (received[array] - sent[array]) / 2)
+    return Exchange(sent, received, changes, sq_distance, replies)
 
 
 def _find_partners(settings: GossipSettings, count: jax.Array) -> jax.Array:
@@ -166,37 +201,30 @@ def _find_partners(settings: GossipSettings, count: jax.Array) -> jax.Array:
     return jnp.roll(is_paired_r, -(count % len(table_rn)))[:fragments]
 
 
-def _count_tail_blocks(bits: int) -> int:
-    return -(-TAIL_BYTES // low_bit.block_bytes(bits))
-
-
-def _append_tail(
-    blocks_fgb: jax.Array, sketch_s: jax.Array, short_count: jax.Array, bits: int
-) -> jax.Array:
-    """Appends the sketch and the int16 count to each fragment."""
+def _append_tail(blocks_fgb: jax.Array, tail: _Tail) -> jax.Array:
+    """Appends the bytes of the tail to each fragment."""
     fragments, _, width = blocks_fgb.shape
-    rows = _count_tail_blocks(bits)
-    fields = sketch_s, short_count
+    fields = jax.tree.leaves(tail)
     data = jnp.concatenate(
         [jax.lax.bitcast_convert_type(x, jnp.uint8).ravel() for x in fields]
     )
-    tail_gb = jnp.pad(data, (0, rows * width - TAIL_BYTES)).reshape(rows, width)
-    tail_fgb = jnp.broadcast_to(tail_gb, (fragments, rows, width))
+    tail_gb = jnp.pad(data, (0, -len(data) % width)).reshape(-1, width)
+    tail_fgb = jnp.broadcast_to(tail_gb, (fragments, *tail_gb.shape))
     return jnp.concatenate([blocks_fgb, _replicate(tail_fgb)], axis=1)
 
 
-def _split_tail(
-    message_fgb: jax.Array, bits: int
-) -> tuple[jax.Array, jax.Array, jax.Array]:
-    """Inverts `_append_tail`, giving a sketch and a count for each fragment."""
-    fragments, blocks, _ = message_fgb.shape
-    end = blocks - _count_tail_blocks(bits)
-    blocks_fgb, tail_fgb = jnp.split(message_fgb, [end], axis=1)
-    data = _replicate(tail_fgb).reshape(fragments, -1)
-    sketch_bytes = data[:, : sketch.BYTES].reshape(fragments, sketch.SIZE, -1)
-    sketch_fs = jax.lax.bitcast_convert_type(sketch_bytes, jnp.float32)
-    count_bytes = data[:, sketch.BYTES : TAIL_BYTES]
-    return blocks_fgb, sketch_fs, jax.lax.bitcast_convert_type(count_bytes, jnp.int16)
+def _read_tails(tail_fgb: jax.Array, like: _Tail) -> Any:
+    """Returns a `_Tail` whose arrays have a leading axis for the fragments."""
+    data = _replicate(tail_fgb).reshape(len(tail_fgb), -1)
+    fields, treedef = jax.tree.flatten(like)
+    ends = np.cumsum([x.size * x.dtype.itemsize for x in fields])
+
+    def read(field: jax.Array, part: jax.Array) -> jax.Array:
+        part = part.reshape(len(data), field.size, field.dtype.itemsize)
+        values = jax.lax.bitcast_convert_type(part, field.dtype)
+        return values.reshape(len(data), *field.shape)
+
+    return treedef.unflatten(map(read, fields, jnp.split(data, ends, axis=1)))
 
 
 def _permute(

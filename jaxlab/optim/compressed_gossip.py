@@ -42,6 +42,8 @@ At 2 bits, with the replicas stacked along the first axis, the whole method is b
     [[2.0], [2.0]]
 
 If the inner optimizer has a momentum already, `smoothing` raises `direct` to cancel it.
+`steering` lets that optimizer act as in data parallelism: the moves (s_j - s_i) / 2
+also correct its gradient, and its steps grow as much as averaging shortens them.
 
 With local steps, only every H-th step exchanges and advances the average. In the steps
 between, s is zero and theta moves by `direct` u. The rest of u follows at later
@@ -73,16 +75,21 @@ from jaxlab.optim import (
     dtypes,
     low_bit,
     smoothing,
+    steering,
     weight_copies,
 )
 from jaxlab.optim.checks import check_shapes, is_absent
-from jaxlab.optim.compressed_exchange import GossipSettings
 from jaxlab.optim.compressed_step import gossip_step
-from jaxlab.optim.gossip_state import UNKNOWN, GossipState, TrackedGossipState
+from jaxlab.optim.gossip_state import (
+    UNKNOWN,
+    GossipSettings,
+    GossipState,
+    SteeredGossipState,
+    TrackedGossipState,
+)
 from jaxlab.optim.outer_update import as_update, map_present, mask_params
 from jaxlab.optim.pairing import neighbor_table
-from jaxlab.optim.settings import check_count, check_static
-from jaxlab.optim.smoothing import Default
+from jaxlab.optim.settings import Default, check_count, check_static
 from jaxlab.system import releases
 
 MAX_BFLOAT16_STEPS = 32
@@ -103,23 +110,22 @@ def compressed_gossip(
     state_dtype: DTypeLike | None = None,
     mask: Any = None,
     track_params: bool = True,
+    steer: bool = True,
 ) -> optax.GradientTransformationExtraArgs:
     """Wraps an optimizer in gossip of compressed differences.
 
     A replica sends `(bits + 1/16) / inner_steps` bits per parameter and step. Choose
     these two arguments from the speed of the links; the others follow from them.
 
-    Call `update(grads, state, params)` per replica, as for `noloco`. Replicas must
-    start from equal parameters, since only their changes are sent. A pair skips an
-    exchange if either message is non-finite or 10,000 times as large as the other.
+    Call `update(grads, state, params)` per replica, as for `noloco`. Keep the optimizer
+    and the learning rate of data parallelism, also if each replica has its own data.
+    Arrays that start with different values are averaged in the first exchanges. A pair
+    skips an exchange if either message is non-finite or 10,000 times the other's size.
 
     Unless `momentum` or `direct` is given, both are chosen for each array so that they
     make up for the inner optimizer's momentum. That is measured on tiny arrays when
     `update` is first traced. They then also follow the number of replicas, and with
-    local steps the parameters hold back part of what is not yet sent. None of this
-    changes the size of the steps.
-
-    If each replica has its own data, chain `correct_drift` before this.
+    local steps the parameters hold back part of what is not yet sent.
 
     Args:
         inner: any optimizer, such as `optax.adamw(lr)`; gets `update`'s
@@ -148,9 +154,12 @@ def compressed_gossip(
         track_params: also exchange changes that are made outside the optimizer, such as
             a renormalization. This keeps a copy of the parameters. False saves that
             memory, but replicas then drift apart if anything else changes them.
+        steer: correct for the replicas' own data and initial weights, and lengthen the
+            steps to those of data parallelism. This keeps 4 bytes per parameter. False
+            suits a learning rate that was raised for gossip, on shuffled data.
 
     Returns:
-        An optax transformation. Its state has the fields of `GossipState`.
+        An optax transformation. Its state has the fields of `GossipState`, and more.
 
     Raises:
         ValueError: for invalid hyperparameters, or complex parameters; at trace time,
@@ -172,7 +181,7 @@ def compressed_gossip(
         [2.0, 2.0]
     """
     check_static(axis_size=axis_size, bits=bits, inner_steps=inner_steps)
-    should_measure = isinstance(momentum, Default) and isinstance(direct, Default)
+    is_given = not (isinstance(momentum, Default) and isinstance(direct, Default))
     settings = resolve_settings(
         axis_size=axis_size,
         bits=bits,
@@ -188,9 +197,9 @@ def compressed_gossip(
         state_dtype = "bfloat16" if is_short else "float32"
     inner = optax.with_extra_args_support(inner)
     group = smoothing.Group(axis_size, settings.inner_steps)
-    find_smoothing = smoothing.cache_measurement(inner, group)
+    measure = smoothing.cache_measurement(inner, group, is_given)
 
-    def init(params: optax.Params) -> GossipState | TrackedGossipState:
+    def init(params: optax.Params) -> Any:
         exchanged = mask_params(params, mask)
         if any(map(jnp.iscomplexobj, jax.tree.leaves(exchanged))):
             raise ValueError("compressed_gossip needs real parameters; use noloco")
@@ -204,10 +213,13 @@ def compressed_gossip(
             ),
             replica_std=jnp.zeros((), jnp.float32),
         )
-        if not track_params:
-            return state
         # Not the parameters themselves: weights may be loaded before the first step.
-        return TrackedGossipState(*state, expected_params=mark_unknown(exchanged))
+        expected = mark_unknown(exchanged) if track_params else None
+        if steer:
+            return SteeredGossipState(
+                *state, expected, steering.init_steering(exchanged)
+            )
+        return state if expected is None else TrackedGossipState(*state, expected)
 
     def update(
         updates: optax.Updates,
@@ -223,9 +235,10 @@ def compressed_gossip(
             raise ValueError(f"{absent.pop()} is an argument of noloco's update only")
         check_shapes("parameters", params, state.lag)
         grads = updates
-        updates, inner_state = inner.update(grads, state.inner, params, **extra)
-        check_shapes("updates", updates, state.lag)
-        smoothings = find_smoothing(grads, extra) if should_measure else {}
+        smoothings, has_gain = measure(grads, extra)
+        updates, stepped = steering.take_inner_step(
+            inner, settings, grads, state, params, has_gain, extra
+        )
         if track_params:
             state = _add_outside_changes(state, params)
         new, state = gossip_step(settings, params, updates, state, smoothings)
@@ -237,7 +250,8 @@ def compressed_gossip(
             return update if is_absent(new) else as_update(new, old, update)
 
         applied = map_present(to_update, updates, new, params)
-        inner_state = weight_copies.move_copies(inner_state, updates, applied)
+        state = steering.adopt_inner_step(state, stepped)
+        inner_state = weight_copies.move_copies(state.inner, updates, applied)
         return applied, state._replace(inner=inner_state)
 
     return optax.GradientTransformationExtraArgs(init, update)
@@ -285,9 +299,7 @@ def mark_unknown(params: optax.Params) -> optax.Params:
     return jax.tree.map(lambda x: jnp.full_like(x, UNKNOWN, jnp.result_type(x)), params)
 
 
-def _add_outside_changes(
-    state: TrackedGossipState, params: optax.Params
-) -> TrackedGossipState:
+def _add_outside_changes(state: Any, params: optax.Params) -> Any:
     """Adds outside changes of the parameters to each neighbor's unsent difference."""
 
     def add_change(unsent: Any, expected: Any, theta: Any) -> Any:

@@ -1,30 +1,34 @@
 """Computes one step of `compressed_gossip`, whose module has the equations."""
 
 from collections.abc import Mapping
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 
-from jaxlab.optim import compressed_exchange, dtypes, gossip, inner_axes
-from jaxlab.optim.checks import is_absent
-from jaxlab.optim.compressed_exchange import GossipSettings
-from jaxlab.optim.gossip_state import GossipState, TrackedGossipState
-from jaxlab.optim.outer_update import map_present
+from jaxlab.optim import (
+    compressed_exchange,
+    dtypes,
+    gossip,
+    inner_axes,
+    origins,
+    steering,
+)
+from jaxlab.optim.gossip_state import Estimates, GossipSettings, Recent
+from jaxlab.optim.outer_update import select_exchanged
 from jaxlab.optim.settings import OuterSettings, check_axis
 from jaxlab.optim.smoothing import Smoothing
-
-State = TypeVar("State", GossipState, TrackedGossipState)
 
 
 def gossip_step(
     settings: GossipSettings,
     params: optax.Params,
     updates: optax.Updates,
-    state: State,
+    state: Any,
     smoothings: Mapping[str, Smoothing] | None = None,
-) -> tuple[optax.Params, State]:
+) -> tuple[optax.Params, Any]:
     """Applies the inner optimizer's `updates` to the target, and exchanges if due.
 
     `smoothings` replaces the settings' `momentum` and `direct`, by an array's `keystr`.
@@ -34,12 +38,25 @@ def gossip_step(
         an update, such as one that Equinox has frozen, is not sent.
     """
     check_axis(OuterSettings(settings.axis_size, axis_name=settings.axis_name), state)
+    steered = getattr(state, "steering", None)
+    if steered:
+        state = origins.join_replicas(settings, params, state)
+        steered = state.steering
     lags, treedef = jax.tree.flatten(state.lag)
-    thetas = _select_exchanged(state.lag, params)
-    all_updates = _select_exchanged(state.lag, updates)
+    thetas = select_exchanged(state.lag, params)
+    all_updates = select_exchanged(state.lag, updates)
     queues = zip(*map(jax.tree.leaves, state.unsent), strict=True)
-    leaves = list(map(_LeafState, thetas, lags, map(list, queues)))
+    controls = jax.tree.leaves(steered.control) if steered else [None] * len(lags)
+    leaves = list(map(_LeafState, thetas, lags, map(list, queues), controls))
     trained = [i for i, update in enumerate(all_updates) if update is not None]
+    rows = np.array(trained, int)
+    replica = _Replica([leaves[i] for i in trained], state.replica_std)
+    if steered:
+        replica = replica._replace(
+            recent=jax.tree.map(lambda x: x[rows], steered.recent),
+            estimates=jax.tree.map(lambda x: x[rows], steered.estimates),
+            is_on=steered.is_on,
+        )
 
     default = Smoothing(
         momentum=_evaluate_schedule(settings.momentum, state.count),
@@ -50,7 +67,7 @@ def gossip_step(
     step = _exchange if settings.inner_steps == 1 else _exchange_if_due
     new = step(
         settings,
-        _Replica([leaves[i] for i in trained], state.replica_std),
+        replica,
         [all_updates[i] for i in trained],
         [(smoothings or {}).get(paths[i], default) for i in trained],
         state.count,
@@ -69,6 +86,13 @@ def gossip_step(
         ),
         replica_std=new.replica_std,
     )
+    if steered:
+        estimates = jax.tree.map(
+            lambda x, part: x.at[rows].set(part), steered.estimates, new.estimates
+        )
+        control = treedef.unflatten([x.control for x in leaves])
+        steered = steered._replace(control=control, estimates=estimates)
+        new_state = new_state._replace(steering=steered)
     return treedef.unflatten([x.theta for x in leaves]), new_state
 
 
@@ -78,13 +102,18 @@ class _LeafState(NamedTuple):
     theta: jax.Array
     lag: jax.Array
     unsent: list[jax.Array]
+    control: Any
+    """None without steering."""
 
 
 class _Replica(NamedTuple):
-    """The arrays of one replica that a step changes."""
+    """The arrays of one replica that a step needs; those of `Steering` may be None."""
 
     leaves: list[_LeafState]
     replica_std: jax.Array
+    recent: Recent | None = None
+    estimates: Estimates | None = None
+    is_on: Any = None
 
 
 def _exchange(
@@ -103,17 +132,27 @@ def _exchange(
     outgoing = [dtypes.widen(leaf.unsent[0]) for leaf in replica.leaves]
     if not settings.overlap:
         outgoing = list(map(dtypes.add, outgoing, updates))
-    result = compressed_exchange.exchange(settings, outgoing, thetas, number)
+    _, _, recent, estimates, is_on = replica
+    notes = None
+    if recent and estimates:
+        notes = steering.write_notes(recent, estimates, outgoing, settings)
+    result = compressed_exchange.exchange(settings, outgoing, thetas, number, notes)
     leaves = map(
         _advance_leaf, replica.leaves, updates, result.sent, result.received, smoothings
     )
+    if notes and estimates:
+        estimates = steering.read_notes(estimates, notes, result.replies, settings)
+        leaves = [
+            leaf._replace(control=leaf.control + is_on * change)
+            for leaf, change in zip(leaves, result.control_changes, strict=True)
+        ]
     sq_distance = inner_axes.mean_over_shards(result.sq_distance, settings.axis_name)
     replica_std = jnp.where(
         compressed_exchange.has_partner(settings, number),
         gossip.root_mean_square(sq_distance, thetas),
         replica.replica_std,
     )
-    return _Replica(list(leaves), replica_std)
+    return _Replica(list(leaves), replica_std, recent, estimates, is_on)
 
 
 def _exchange_if_due(
@@ -196,7 +235,7 @@ def _advance_leaf(
 
     new_lag = new_lag.astype(leaf.lag.dtype)
     queue = [x.astype(leaf.lag.dtype) for x in queue]
-    return _LeafState(new_theta.astype(leaf.theta.dtype), new_lag, queue)
+    return _LeafState(new_theta.astype(leaf.theta.dtype), new_lag, queue, leaf.control)
 
 
 def _measure_disagreement(sent: jax.Array, received: jax.Array) -> jax.Array:
@@ -208,18 +247,6 @@ def _measure_disagreement(sent: jax.Array, received: jax.Array) -> jax.Array:
     difference = jnp.sum(jnp.square(sent - received))
     total = jnp.sum(jnp.square(sent) + jnp.square(received))
     return jnp.minimum(difference / jnp.where(total > 0, total, 1), 1)
-
-
-def _select_exchanged(lag: optax.Updates, tree: optax.Params) -> list[Any]:
-    """Returns for each array of `lag` the leaf of `tree`, which may be None."""
-    leaves = []
-
-    def select(lag_leaf: Any, x: Any) -> None:
-        if not is_absent(lag_leaf):
-            leaves.append(None if x is None else jnp.asarray(x))
-
-    map_present(select, lag, tree)
-    return leaves
 
 
 def _evaluate_schedule(value: Any, count: jax.Array) -> Any:

@@ -27,7 +27,7 @@ import jax.numpy as jnp
 import optax
 
 from jaxlab.optim import compressed_exchange, gossip, inner_axes
-from jaxlab.optim.compressed_exchange import GossipSettings
+from jaxlab.optim.gossip_state import GossipSettings
 from jaxlab.optim.settings import OuterSettings, check_axis, check_count, check_static
 
 EVERY = 10
@@ -71,9 +71,10 @@ def correct_drift(
 ) -> optax.GradientTransformation:
     """Corrects the gradients of replicas that each have their own data.
 
-    Chain it before `compressed_gossip` or `noloco`. It sends `(1 + 1/16) / every` bits
-    per parameter and step to one neighbor, and keeps 8 bytes per parameter. A gradient
-    that is not finite is passed on, and never enters the state.
+    Chain it before `noloco` or `diloco`; `compressed_gossip` has a correction of its
+    own. It sends `(1 + 1/16) / every` bits per parameter and step to one neighbor, and
+    keeps 8 bytes per parameter. A gradient that is not finite is passed on, and never
+    enters the state.
 
     Args:
         axis_size: number of replicas.
@@ -95,7 +96,7 @@ def correct_drift(
         >>> from jaxlab import optim
         >>> tx = optax.chain(
         ...     optim.correct_drift(axis_size=4),
-        ...     optim.compressed_gossip(optax.adam(0.02), axis_size=4),
+        ...     optim.noloco(optax.adam(0.02), axis_size=4, inner_steps=5),
         ... )
         >>> def step(w, state, x):
         ...     updates, state = tx.update(w - x[0], state, w)

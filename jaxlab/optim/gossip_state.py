@@ -1,12 +1,26 @@
-"""The state of `compressed_gossip`."""
+"""The settings and the state of `compressed_gossip`."""
 
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import optax
 
 UNKNOWN = float("inf")
 """Marks the expected parameters before the first step. NaN would stop `debug_nans`."""
+
+
+class GossipSettings(NamedTuple):
+    """The arguments of `compressed_gossip` that configure a step."""
+
+    axis_size: int
+    bits: int
+    momentum: Any
+    direct: Any
+    overlap: bool
+    fan_out: bool | None
+    axis_name: str = "replica"
+    inner_steps: int = 1
+    hold: float = 0.0
 
 
 class GossipState(NamedTuple):
@@ -45,3 +59,49 @@ class TrackedGossipState(NamedTuple):
     replica_std: jax.Array
     expected_params: optax.Params
     """The parameters that the last update led to, or `UNKNOWN`."""
+
+
+class Recent(NamedTuple):
+    """A replica's statistics of its last steps, for each array (a)."""
+
+    sums_a4: jax.Array
+    """Moving sums of -(g + c).u, u.u, -g.c and c.c."""
+    signs_as: jax.Array
+    """The signs of the last update, at indices that all replicas share."""
+
+
+class Estimates(NamedTuple):
+    """A replica's knowledge from its exchanges, for each array (a)."""
+
+    distrust_a: jax.Array
+    """The fraction of the control that is not applied."""
+    disagreement_a: jax.Array
+    """One minus the mean product of the partners' signs."""
+    origins_a2: jax.Array
+    """The maximum and the negated minimum of the known hashes of initial weights."""
+
+
+class Steering(NamedTuple):
+    """The state of `steering`. It is float32, so that the controls' sum stays zero."""
+
+    control: optax.Updates
+    recent: Recent
+    estimates: Estimates
+    is_on: jax.Array
+    """1, or 0 in a state that was stored without steering, and so goes on without."""
+
+
+class SteeredGossipState(NamedTuple):
+    """The fields of `TrackedGossipState`, and what `steer` adds to them."""
+
+    count: jax.Array
+    inner: optax.OptState
+    lag: optax.Updates
+    unsent: tuple[optax.Updates, ...]
+    replica_std: jax.Array
+    expected_params: optax.Params | None
+    """None without `track_params`."""
+    steering: Steering
+
+
+AnyGossipState = GossipState | TrackedGossipState | SteeredGossipState

@@ -76,9 +76,14 @@ def decode(
     codes_g1b = codes_gb.reshape(*blocks, 1, codes_gb.shape[-1]).astype(jnp.int32)
     level_gkb = ((codes_g1b >> shift_k1) & (2**bits - 1)).astype(jnp.float32)
     scale_g11 = scale_g.reshape(*blocks, 1, 1).astype(jnp.float32)
-    x = (level_gkb - (2**bits - 1) / 2) * scale_g11
-    size = math.prod(shape)
-    return (x if x.size == size else x.ravel()[:size]).reshape(shape)
+    return _drop_padding((level_gkb - (2**bits - 1) / 2) * scale_g11, shape)
+
+
+def spread(value_g: jax.Array, shape: tuple[int, ...]) -> jax.Array:
+    """Returns an array of this shape, in which an element has its block's value."""
+    blocks = _block_shape(shape)
+    x = jnp.broadcast_to(value_g.reshape(*blocks, 1), (*blocks, BLOCK_SIZE))
+    return _drop_padding(x, shape)
 
 
 def pack(codes_gb: jax.Array, scale_g: jax.Array) -> jax.Array:
@@ -92,6 +97,11 @@ def unpack(message: jax.Array) -> tuple[jax.Array, jax.Array]:
     """Inverts `pack`."""
     scale_g = jax.lax.bitcast_convert_type(message[..., -2:], jnp.bfloat16)
     return message[..., :-2], scale_g.astype(jnp.float32)
+
+
+def _drop_padding(x: jax.Array, shape: tuple[int, ...]) -> jax.Array:
+    size = math.prod(shape)
+    return (x if x.size == size else x.ravel()[:size]).reshape(shape)
 
 
 def _block_shape(shape: tuple[int, ...]) -> tuple[int, ...]:

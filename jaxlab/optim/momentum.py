@@ -53,6 +53,9 @@ class Response(NamedTuple):
     """Whether it pulls the parameters to a copy that `weight_copies` cannot find."""
     is_proportional: bool
     """Whether an update grows with the gradient, as with SGD and unlike Adam."""
+    is_scale_free: bool
+    """Whether it may be shown smaller parameters. It may not if it projects them, pulls
+    them to other values than zero, or remembers them, as Prodigy does."""
 
 
 class NotMeasurableError(Exception):
@@ -97,6 +100,7 @@ def _measure(
     is_projected = run(_Trial(initial=FAR, current=FAR))[last] / -FAR > 0.5
     pulls = (run(_Trial(initial=FAR)) - steady)[last] / FAR
     doubled = run(_Trial(gradient=2 * GRADIENT))[last]
+    is_restless = np.abs(run(_Trial(gradient=0.0))[last]) > 0
 
     paths = [jax.tree_util.keystr(x) for x, _ in jax.tree.leaves_with_path(zeros)]
     decays = {}
@@ -113,6 +117,7 @@ def _measure(
         period=int(later[0] - last),
         undoes_changes=bool((pulls > MAX_PULL).any()),
         is_proportional=bool((np.abs(doubled) > 1.5 * np.abs(steady[last])).any()),
+        is_scale_free=not (is_projected | is_restless | (pulls != 0)).any(),
     )
 
 

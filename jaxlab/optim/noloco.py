@@ -53,6 +53,7 @@ from jaxlab.optim import (
     gossip,
     inner_axes,
     inner_state,
+    one_bit,
     outer_update,
     quantized_all_reduce,
 )
@@ -66,6 +67,7 @@ from jaxlab.optim.outer_update import (
 )
 from jaxlab.optim.pairing import key_data
 from jaxlab.optim.settings import (
+    Default,
     OuterSettings,
     build_table,
     check_axis,
@@ -120,6 +122,7 @@ def noloco(
     check: bool = True,
     exchange_inner: Collection[str] = (),
     adopt_loaded: bool = True,
+    bits: int | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     """Wraps an optimizer in NoLoCo: local steps, then averaging with a partner.
 
@@ -166,12 +169,14 @@ def noloco(
         mask: a tree of bools that is a prefix of the parameters, or a function that
             returns one. False and integer leaves are updated by the inner optimizer
             only.
-        check: reject a gamma that makes replicas diverge; warn if it barely contracts,
-            or if the exchange would gather all replicas or reach none.
+        check: reject a gamma that makes replicas diverge, and an `axis_size` of 1 for
+            several replicas; warn if gamma barely contracts, or if the exchange would
+            gather all replicas.
         exchange_inner: fields of the inner state to average too, such as ("mu", "nu")
             for Adam's moments.
         adopt_loaded: start from the parameters of the first `update`, in case weights
             were loaded after `init`. False saves a pass over them in every step.
+        bits: for `diloco`, which explains it.
 
     Returns:
         An optax transformation whose state is a `NoLoCoState`.
@@ -208,6 +213,7 @@ def noloco(
         mask=mask,
         check=check,
         exchange_inner=tuple(exchange_inner),
+        bits=bits,
     )
     check_settings(settings, inner_steps)
     inner = optax.with_extra_args_support(inner)
@@ -222,7 +228,7 @@ def noloco(
         def zeros():
             return jax.tree.map(jnp.zeros_like, slow)
 
-        residual = ()
+        residual = one_bit.init_residual(slow) if bits else ()
         if error_feedback:
             num_tensors = 1 if exchange == "fused" else 2
             residual = tuple(zeros() for _ in range(num_tensors))
@@ -273,16 +279,22 @@ def diloco(
     *,
     axis_size: int,
     inner_steps: int | None = 100,
-    outer_lr: optax.ScalarOrSchedule = 0.7,
-    momentum: optax.ScalarOrSchedule = 0.3,
+    outer_lr: optax.ScalarOrSchedule = Default(0.7),  # noqa: B008
+    momentum: optax.ScalarOrSchedule = Default(0.3),  # noqa: B008
     gamma: optax.ScalarOrSchedule = 0.0,
+    bits: int | None = None,
     **others: Any,
 ) -> optax.GradientTransformationExtraArgs:
     """Wraps an optimizer in DiLoCo (arXiv 2311.08105): `noloco` with an all-reduce.
 
     The defaults are those of the NoLoCo paper's baseline. The original DiLoCo uses
     `momentum=0.9, nesterov=True`. With `gamma=0`, replicas that start equal are bitwise
-    equal after every exchange. See `noloco` for all arguments.
+    equal after every exchange.
+
+    With `bits=1`, a replica sends about 2 bits per parameter in a round, for any number
+    of replicas. The outer rate and momentum then follow the replicas' agreement, so
+    pass only `inner_steps`, and if needed `axis_name` and `mask`. See `noloco` for all
+    other arguments.
 
     Examples:
         >>> import optax
@@ -299,6 +311,7 @@ def diloco(
         momentum=momentum,
         gamma=gamma,
         pairing="all",
+        bits=bits,
         **others,
     )
 
@@ -386,6 +399,8 @@ def exchange_bytes(
     wire_dtype = compression.canonical_wire_dtype(settings.wire_dtype)
     num_tensors = 2 if settings.exchange == "pair" else 1
     weights = jax.tree.leaves(mask_params(params, settings.mask))
+    if settings.bits:
+        return sum(one_bit.count_bytes(x.size, axis_size) for x in weights)
     sent = [
         (x.shape, wire_dtype, slow_dtype_for(x, slow_dtype)) for x in weights
     ] * num_tensors
@@ -487,6 +502,13 @@ def _exchange(
 ) -> tuple[optax.Params, dict[str, Any]]:
     """Takes one outer step, and returns the new theta and carry."""
     check_membership(alive, weight, settings.axis_size)
+    if settings.bits:
+        if alive is not None or weight is not None:
+            raise ValueError("bits=1 needs all replicas: omit alive and weight")
+        take_step = partial(one_bit.take_outer_step, settings, inner_steps)
+        return inner_axes.call_on_auto_axes(
+            take_step, theta, carry, like=(theta, carry)
+        )
     # `count` already includes this step, and rounds are numbered from 0.
     outer_round = state.count // inner_steps - 1
     hparams = outer_update.hparams_at(settings, outer_round)

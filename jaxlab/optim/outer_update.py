@@ -15,6 +15,7 @@ import optax
 from jax.typing import ArrayLike, DTypeLike
 
 from jaxlab.optim import dtypes
+from jaxlab.optim.checks import is_absent
 from jaxlab.optim.settings import OuterSettings, resolve_gamma
 
 MIN_RATE = 1e-12
@@ -119,6 +120,18 @@ def map_present(function: Callable[..., Any], tree: Any, *others: Any) -> Any:
         *others,
         is_leaf=lambda x: x is None or isinstance(x, optax.MaskedNode),
     )
+
+
+def select_exchanged(lag: optax.Updates, tree: optax.Params) -> list[Any]:
+    """Returns for each array of `lag` the leaf of `tree`, which may be None."""
+    leaves = []
+
+    def select(lag_leaf: Any, x: Any) -> None:
+        if not is_absent(lag_leaf):
+            leaves.append(None if x is None else jnp.asarray(x))
+
+    map_present(select, lag, tree)
+    return leaves
 
 
 def slow_dtype_for(x: Any, slow_dtype: DTypeLike) -> DTypeLike:

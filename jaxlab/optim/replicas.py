@@ -17,7 +17,7 @@ import optax
 from jax.sharding import PartitionSpec
 
 from jaxlab.optim.drift import DriftState, Variates
-from jaxlab.optim.gossip_state import GossipState, TrackedGossipState
+from jaxlab.optim.gossip_state import AnyGossipState, Steering
 from jaxlab.optim.keys import derive_key, is_raw_key, is_typed_key
 from jaxlab.optim.noloco import NoLoCoState
 from jaxlab.optim.pairing import neighbor_table
@@ -70,8 +70,13 @@ def list_outer_states(tree: Any) -> list[Any]:
     return list(filter(_is_outer_state, jax.tree.leaves(tree, is_leaf=_hides_content)))
 
 
-def has_drift_state(tree: Any) -> bool:
-    """Returns whether a tree has the state of `correct_drift`."""
+def may_drift(tree: Any) -> bool:
+    """Returns whether a tree has an outer state that nothing corrects for own data."""
+    is_unsteered = any(not _has_field(x, "steering") for x in list_outer_states(tree))
+    return is_unsteered and not _has_drift_state(tree)
+
+
+def _has_drift_state(tree: Any) -> bool:
     return any(map(_is_drift, jax.tree.leaves(tree, is_leaf=_is_drift)))
 
 
@@ -84,10 +89,10 @@ def check_drift_order(tree: Any) -> None:
     states = list(filter(is_state, jax.tree.leaves(tree, is_leaf=is_state)))
     outer = list(filter(_is_outer_state, states))
     is_after = bool(outer) and _is_drift(states[-1])
-    if is_after or has_drift_state(outer):
+    if is_after or _has_drift_state(outer):
         raise ValueError(
             "correct_drift must get the gradients first: write "
-            "optax.chain(correct_drift(...), compressed_gossip(inner, ...))"
+            "optax.chain(correct_drift(...), noloco(inner, ...))"
         )
 
 
@@ -131,13 +136,21 @@ def _is_outer_state(x: object) -> bool:
 def _is_gossip(x: object) -> bool:
     if isinstance(x, Mapping):
         return {"count", "lag", "unsent"} <= {*x}
-    return isinstance(x, GossipState | TrackedGossipState)
+    return isinstance(x, AnyGossipState)
 
 
 def _is_drift(x: object) -> bool:
-    if isinstance(x, Mapping):
-        return {*x} == {*DriftState._fields}
-    return isinstance(x, DriftState)
+    return _is_state_of(DriftState, x)
+
+
+def _is_state_of(kind: Any, x: object) -> bool:
+    return {*x} == {*kind._fields} if isinstance(x, Mapping) else isinstance(x, kind)
+
+
+def _has_field(state: Any, name: str) -> bool:
+    """Returns whether an optimizer state has arrays under this name."""
+    fields = state if isinstance(state, Mapping) else state._asdict()
+    return bool(jax.tree.leaves(fields.get(name)))
 
 
 def _field_name(path: tuple[Any, ...]) -> str:
@@ -176,7 +189,7 @@ def resize(state: Tree, axis_size: int) -> Tree:
     With `compressed_gossip`, new neighbors need a common starting point, which is the
     mean of the replicas kept. Parameters in the same tree as the state are set to it.
     Parameters that are resized in a call of their own converge in the next steps.
-    The control variates of `correct_drift` start again from zero.
+    The controls of gossip and of `correct_drift` start again from zero.
 
     Raises:
         ValueError: for a state of `compressed_gossip(track_params=False)` whose
@@ -190,21 +203,24 @@ def resize(state: Tree, axis_size: int) -> Tree:
 
 
 def clear_variates(state: Tree) -> Tree:
-    """Sets the arrays of `correct_drift` to zero, for another set of replicas.
+    """Sets the controls of gossip and `correct_drift` to zero, for other replicas.
 
     Only all control variates together sum to zero. Those of some replicas would bias
     the mean gradient for the rest of the run.
     """
 
-    def is_variates(x: object) -> bool:
-        if isinstance(x, Mapping):
-            return {*x} == {*Variates._fields}
-        return isinstance(x, Variates)
-
     def clear(node: Any) -> Any:
-        return jax.tree.map(jnp.zeros_like, node) if is_variates(node) else node
+        if _is_state_of(Variates, node):
+            return jax.tree.map(jnp.zeros_like, node)
+        return _map_fields(clear_control, node) if has_control(node) else node
 
-    return jax.tree.map(clear, state, is_leaf=is_variates)
+    def clear_control(name: str, field: Any) -> Any:
+        return jax.tree.map(jnp.zeros_like, field) if name == "control" else field
+
+    def has_control(x: object) -> bool:
+        return _is_state_of(Variates, x) or _is_state_of(Steering, x)
+
+    return jax.tree.map(clear, state, is_leaf=has_control)
 
 
 def _resize_array(x: Any, axis_size: int) -> jax.Array:
@@ -233,7 +249,7 @@ def _check_untracked_params(tree: Any) -> None:
     others = jax.tree.leaves(tree, is_leaf=is_optimizer_state)
     shapes = {x.shape for x in others if is_array(x)}
     for state in filter(_is_gossip, jax.tree.leaves(tree, is_leaf=_is_gossip)):
-        if "expected_params" in getattr(state, "_fields", state):
+        if _has_field(state, "expected_params"):
             continue
         if any(x.shape not in shapes for x in jax.tree.leaves(get_exchanged(state))):
             raise ValueError(

@@ -22,6 +22,13 @@ SLOW_CONTRACTION = 0.95
 """Above this factor, halving the replicas' variance takes over 13 rounds."""
 
 
+class Default(float):
+    """A default value, which its type distinguishes from an equal argument.
+
+    None would do that too, but `optax.inject_hyperparams` stores numeric defaults.
+    """
+
+
 class OuterSettings(NamedTuple):
     """The arguments of `noloco` that configure an exchange."""
 
@@ -40,6 +47,7 @@ class OuterSettings(NamedTuple):
     mask: Any = None
     check: bool = True
     exchange_inner: tuple[str, ...] = ()
+    bits: int | None = None
 
 
 def uses_all_reduce(settings: OuterSettings) -> bool:
@@ -88,6 +96,8 @@ def check_settings(settings: OuterSettings, inner_steps: int | None) -> None:
         raise ValueError(
             "exchange='pair' is for gossip; use exchange='fused' with pairing='all'"
         )
+    if settings.bits is not None:
+        _check_one_bit(settings)
     stages = 1 if uses_all_reduce(settings) else build_table(settings).shape[1]
     if settings.error_feedback and stages > 1:
         raise ValueError("error_feedback needs group_size 2")
@@ -104,6 +114,17 @@ def check_settings(settings: OuterSettings, inner_steps: int | None) -> None:
             for x in (settings.momentum, resolve_gamma(settings))
         )
         _check_stability(alpha, gamma, size, group_size, settings.nesterov)
+
+
+def _check_one_bit(settings: OuterSettings) -> None:
+    if settings.bits != 1 or not uses_all_reduce(settings):
+        raise ValueError(f"bits is {settings.bits}; only diloco takes it, and only 1")
+    rates = "outer_lr", "momentum"
+    given = [x for x in rates if not isinstance(getattr(settings, x), Default)]
+    options = "gamma", "nesterov", "wire_dtype", "exchange_inner"
+    given += [x for x in options if getattr(settings, x)]
+    if given:
+        raise ValueError(f"bits=1 chooses the outer step itself: omit {given[0]}")
 
 
 def check_static(**values: object) -> None:
@@ -163,13 +184,7 @@ def check_axis(settings: OuterSettings, state: Any) -> None:
             f"axis {settings.axis_name!r} is not bound: wrap the step in "
             "jaxlab.optim.replicate_step, or call update inside jax.shard_map"
         ) from None
-    if settings.axis_size == 1:
-        if size > 1 and settings.check:
-            warnings.warn(
-                f"axis_size is 1, so the {size} replicas along {settings.axis_name!r} "
-                f"never exchange: pass axis_size={size}",
-                stacklevel=2,
-            )
+    if settings.axis_size == 1 and (size == 1 or not settings.check):
         return
     if size != settings.axis_size:
         raise ValueError(

@@ -37,13 +37,6 @@ class Smoothing(NamedTuple):
     hold: float = 0.0
 
 
-class Default(float):
-    """A default value, which its type distinguishes from an equal argument.
-
-    None would do that too, but `optax.inject_hyperparams` stores numeric defaults.
-    """
-
-
 DEFAULT = Smoothing(momentum=0.8, direct=0.25)
 """Tuned for an optimizer without momentum."""
 RARE_MOMENTUM = 0.5
@@ -54,8 +47,19 @@ HOLD = 0.7
 """The `hold` with local steps. Without them, too little is unsent to matter."""
 FEW_REPLICAS = 4
 """The replicas up to which `direct` makes up for all of the inner momentum."""
-Measurement = Callable[[optax.Updates, Mapping[str, Any]], dict[str, Smoothing]]
-"""Maps the gradients and `update`'s keywords to each array's smoothing."""
+
+
+class Adaptation(NamedTuple):
+    """The choices of gossip that depend on its inner optimizer."""
+
+    smoothings: dict[str, Smoothing]
+    """By the `keystr` of each trained array; the others get the settings' values."""
+    has_gain: bool
+    """Whether `steering` may lengthen the steps."""
+
+
+Measurement = Callable[[optax.Updates, Mapping[str, Any]], Adaptation]
+"""Takes the gradients and `update`'s keywords."""
 
 
 class Group(NamedTuple):
@@ -67,26 +71,30 @@ class Group(NamedTuple):
     """The release that began the run. Before 0.9, nothing faded or was held back."""
 
 
-def cache_measurement(inner: optax.GradientTransformation, group: Group) -> Measurement:
-    """Returns `measure_smoothing`, which then runs once for each kind of tree."""
-    measured: dict[Any, dict[str, Smoothing]] = {}
+def cache_measurement(
+    inner: optax.GradientTransformation, group: Group, is_smoothing_given: bool
+) -> Measurement:
+    """Returns `adapt_to_optimizer`, which then runs once for each kind of tree."""
+    measured: dict[Any, Adaptation] = {}
 
-    def measure(grads: optax.Updates, extra: Mapping[str, Any]) -> dict[str, Smoothing]:
+    def measure(grads: optax.Updates, extra: Mapping[str, Any]) -> Adaptation:
         structure = jax.tree.structure(grads), *map(np.ndim, jax.tree.leaves(grads))
         if structure not in measured:
-            measured[structure] = measure_smoothing(inner, grads, extra, group)
+            arguments = inner, grads, extra, group, is_smoothing_given
+            measured[structure] = adapt_to_optimizer(*arguments)
         return measured[structure]
 
     return measure
 
 
-def measure_smoothing(
+def adapt_to_optimizer(
     inner: optax.GradientTransformation,
     grads: optax.Updates,
     extra: Mapping[str, Any],
     group: Group,
-) -> dict[str, Smoothing]:
-    """Returns the smoothing of each trained array by its `keystr`, or else warns.
+    is_smoothing_given: bool,
+) -> Adaptation:
+    """Measures an optimizer; if that fails, its steps stay as they are.
 
     Raises:
         ValueError: if the optimizer would undo every exchange.
@@ -96,18 +104,23 @@ def measure_smoothing(
     except NotMeasurableError as error:
         without = choose_smoothing(0.0, group=group)
         usual = choose_smoothing(0.9, group=group)
-        logger.warning(
-            f"compressed_gossip cannot measure its optimizer's momentum ({error}), and "
-            f"assumes none: pass direct={without.direct} to confirm that, "
-            f"or direct={usual.direct} for a momentum of 0.9"
-        )
-        return {}
+        if not is_smoothing_given:
+            logger.warning(
+                f"compressed_gossip cannot measure its optimizer ({error}), so it does "
+                "not lengthen the steps, and assumes no momentum: pass "
+                f"direct={without.direct} to confirm that, "
+                f"or direct={usual.direct} for a momentum of 0.9"
+            )
+        return Adaptation({}, has_gain=False)
+    if is_smoothing_given:
+        return Adaptation({}, response.is_scale_free)
     if response.undoes_changes:
         raise ValueError(UNDOES_CHANGES)
-    return {
+    smoothings = {
         path: choose_smoothing(decay, response.period, group)
         for path, decay in response.decays.items()
     }
+    return Adaptation(smoothings, response.is_scale_free)
 
 
 def choose_smoothing(

@@ -5,7 +5,7 @@ Unless that moves along with the parameters, the updates undo what gossip has ch
 """
 
 import collections
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import jax
@@ -56,6 +56,23 @@ def move_copies(state: Any, old: optax.Params, new: optax.Params) -> Any:
     for leaf, parameter in _pair_copies(state, new):
         change = dtypes.subtract(news[parameter], olds[parameter])
         leaves[leaf] = dtypes.add(leaves[leaf], change).astype(leaves[leaf].dtype)
+    return treedef.unflatten(leaves)
+
+
+def map_copies(
+    function: Callable[[optax.Params], optax.Params], state: Any, params: optax.Params
+) -> Any:
+    """Applies a function of the parameters to the state's copies of them."""
+    leaves, treedef = jax.tree.flatten(state)
+    values, structure = jax.tree.flatten(params)
+    pairs = _pair_copies(state, params)
+    if not pairs:
+        return state
+    for leaf, parameter in pairs:
+        values[parameter] = leaves[leaf]
+    values = jax.tree.leaves(function(structure.unflatten(values)))
+    for leaf, parameter in pairs:
+        leaves[leaf] = values[parameter]
     return treedef.unflatten(leaves)
 
 

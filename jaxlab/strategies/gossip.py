@@ -1,7 +1,9 @@
 """Compressed gossip in the train step, on the replica layout of `local_sgd`."""
 
 import statistics
+from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import jax
@@ -12,15 +14,21 @@ from jax.sharding import Mesh
 from jaxlab.core.state import State
 from jaxlab.core.step import apply_gradient
 from jaxlab.errors import ConfigError
-from jaxlab.optim.compressed_exchange import GossipSettings, message_bytes
-from jaxlab.optim.compressed_gossip import (
-    compressed_gossip,
-    resolve_settings,
-)
+from jaxlab.optim import drift, steering
+from jaxlab.optim.compressed_exchange import message_bytes
+from jaxlab.optim.compressed_gossip import compressed_gossip, resolve_settings
 from jaxlab.optim.compressed_step import gossip_step
-from jaxlab.optim.smoothing import Group, Measurement, Smoothing, cache_measurement
+from jaxlab.optim.gossip_state import GossipSettings
+from jaxlab.optim.smoothing import (
+    Adaptation,
+    Group,
+    Measurement,
+    Smoothing,
+    cache_measurement,
+)
 from jaxlab.optim.weight_copies import move_copies
 from jaxlab.strategies.local_sgd import (
+    AXIS,
     LocalSGD,
     add_drift_correction,
     drop_replica_axis,
@@ -36,8 +44,8 @@ class CompressedGossip(LocalSGD):
     its partner does.
     """
 
-    measure: Measurement | None = None
-    """Chooses `momentum` and `direct` for each array; None if `outer` has them."""
+    measure: Measurement
+    """Adapts gossip to the inner optimizer, or raises ConfigError."""
 
     def apply_gradient(
         self, state: State, *args: Any, **options: Any
@@ -47,13 +55,12 @@ class CompressedGossip(LocalSGD):
         ) -> tuple[Any, optax.OptState]:
             # After a skipped step this is zero, so no non-finite update is sent.
             updates = optax.tree.sub(params, state.params)
-            # From the state before the step, so the message waits for no gradient.
-            before = state.opt_state._replace(inner=opt_state.inner)
             settings = GossipSettings(**self.outer)
-            smoothings = self._find_smoothings(state.params)
+            smoothings = self.measure(state.params, {}).smoothings
             new_params, after = gossip_step(
-                settings, state.params, updates, before, smoothings
+                settings, state.params, updates, state.opt_state, smoothings
             )
+            after = steering.adopt_inner_step(after, opt_state)
             return new_params, move_copies(after, params, new_params)
 
         return apply_gradient(state, *args, tx=self.tx, exchange=exchange, **options)
@@ -64,7 +71,12 @@ class CompressedGossip(LocalSGD):
         params = drop_replica_axis(shapes.params)
         settings = GossipSettings(**self.outer)
         sent = message_bytes(
-            params, settings.axis_size, settings.bits, settings.fan_out
+            params,
+            settings.axis_size,
+            settings.bits,
+            settings.fan_out,
+            steer=hasattr(shapes.opt_state, "steering"),
+            inner_steps=settings.inner_steps,
         )
         sent *= step // settings.inner_steps
         return replica_metrics(values, sent + self.count_drift_bytes(shapes, step))
@@ -75,7 +87,7 @@ class CompressedGossip(LocalSGD):
         when = "in every step"
         if settings.inner_steps > 1:
             when = f"every {settings.inner_steps} steps"
-        chosen = self._find_smoothings(drop_replica_axis(shapes.params))
+        chosen = self.measure(drop_replica_axis(shapes.params), {}).smoothings
         default = Smoothing(settings.momentum, settings.direct)
         usual = statistics.mode(chosen.values() or [default])
         origin = ", to suit the inner optimizer" if chosen else ""
@@ -84,19 +96,15 @@ class CompressedGossip(LocalSGD):
             f"(momentum {usual.momentum:.3g} and direct {usual.direct:g}{origin})"
         )
 
-    def _find_smoothings(self, params: optax.Params) -> dict[str, Smoothing]:
-        try:
-            return self.measure(params, {}) if self.measure else {}
-        except ValueError as error:
-            raise ConfigError(f"optimizer.inner: {error}") from error
-
 
 def make_gossip(
     tx: optax.GradientTransformation,
     mesh: Mesh,
     options: dict[str, Any],
-    should_measure: bool = False,
-    corrects_drift: bool = False,
+    *,
+    is_plain: bool,
+    steer: bool,
+    corrects_drift: bool,
 ) -> CompressedGossip:
     """Wraps `tx` in `compressed_gossip`, or raises ConfigError.
 
@@ -104,7 +112,9 @@ def make_gossip(
         tx: the inner optimizer.
         mesh: a mesh with the axis `replica`.
         options: the arguments of `resolve_settings`.
-        should_measure: choose `momentum` and `direct` from the inner optimizer.
+        is_plain: whether `tx` is known to be AdamW without momentum, which the defaults
+            suit. Measuring it would take seconds.
+        steer: as in `compressed_gossip`.
         corrects_drift: as in `LocalSGD`.
     """
     try:
@@ -113,7 +123,16 @@ def make_gossip(
         raise ConfigError(f"optimizer: {error}") from error
     outer = settings._asdict()
     group = Group(settings.axis_size, settings.inner_steps, options["release"])
-    measure = cache_measurement(tx, group) if should_measure else None
+    is_given = options["momentum"] is not None or options["direct"] is not None
+    adapt = cache_measurement(tx, group, is_given)
+
+    def measure(params: optax.Params, extra: Mapping[str, Any]) -> Adaptation:
+        try:
+            return Adaptation({}, has_gain=True) if is_plain else adapt(params, extra)
+        except ValueError as error:
+            raise ConfigError(f"optimizer.inner: {error}") from error
+
+    inner = optax.with_extra_args_support(tx)
     if corrects_drift:
         tx = add_drift_correction(tx)
     init = compressed_gossip(
@@ -121,13 +140,23 @@ def make_gossip(
         axis_size=settings.axis_size,
         inner_steps=settings.inner_steps,
         track_params=False,  # nothing but the optimizer changes the trainer's weights
+        steer=steer,
     ).init
 
     def update(
-        updates: optax.Updates, state: Any, params: optax.Params | None = None
+        updates: optax.Updates, state: Any, params: Any = None
     ) -> tuple[optax.Updates, optax.OptState]:
-        updates, inner = tx.update(updates, state.inner, params)
-        return updates, state._replace(inner=inner)
+        has_gain = measure(params, {}).has_gain
+        take_step = partial(
+            steering.take_inner_step, inner, settings, params=params, has_gain=has_gain
+        )
+        if not corrects_drift:
+            return take_step(updates, state)
+        # As in a chain, the correction comes before gossip's steering.
+        variates, inner_state = state.inner
+        updates, variates = drift.subtract_control(updates, variates, AXIS)
+        updates, state = take_step(updates, state._replace(inner=inner_state))
+        return updates, state._replace(inner=(variates, state.inner))
 
     local = optax.GradientTransformation(init, update)
     return CompressedGossip(

@@ -109,7 +109,8 @@ class LocalSGD(DataParallel):
         if not self.corrects_drift:
             return 0
         params = drop_replica_axis(shapes.params)
-        sent = message_bytes(params, self.outer["axis_size"], drift.BITS, fan_out=False)
+        replicas = self.outer["axis_size"]
+        sent = message_bytes(params, replicas, drift.BITS, fan_out=False, steer=False)
         return step // drift.EVERY * sent
 
     def make_merge(self, shardings: chex.ArrayTree) -> Callable[..., chex.ArrayTree]:

@@ -32,6 +32,7 @@ OPTIMIZERS = {
     "diloco": DILOCO,
     "diloco-bfloat16": functools.partial(DILOCO, wire_dtype="bfloat16"),
     "diloco-int8": functools.partial(DILOCO, wire_dtype="int8", error_feedback=True),
+    "diloco-1": functools.partial(DILOCO, bits=1),
     **{
         f"gossip-{bits}": functools.partial(optim.compressed_gossip, bits=bits)
         for bits in (1, 2, 4, 8)

@@ -164,7 +164,9 @@ def test_neighbors_mix_and_the_state_is_small(size):
         tx = optim.compressed_gossip(optax.identity(), axis_size=size, **settings)
         return sum(x.nbytes for x in jax.tree.leaves(tx.init(jnp.zeros(100))))
 
-    assert count_bytes(track_params=False) < 1200
+    assert count_bytes(track_params=False, steer=False) < 1200
+    # Steering adds one array, and 265 numbers that do not grow with it.
+    assert count_bytes() == count_bytes(steer=False) + 400 + 4 * 265
     assert count_bytes() == count_bytes(track_params=False) + 400
 
 
@@ -181,8 +183,8 @@ def test_three_calls_send_the_counted_bytes_by_permutes_only():
     step = jax.jit(optim.replicate_step(step, 8))
     found = collectives(step.lower(*state, jnp.ones(8)).compile().as_text())
     assert [x.kind for x in found] == ["collective-permute"] * 3
-    # Each of three fragments has two blocks of values, and eight for the sketch.
-    assert sum(x.bytes for x in found) == message_bytes(params, 8, 1, True) == 30 * 34
+    # Each of three fragments has two blocks of values, and eleven for its tail.
+    assert sum(x.bytes for x in found) == message_bytes(params, 8, 1, True) == 39 * 34
 
 
 def count_sent_bytes(tx, params, keep=lambda updates: updates):
@@ -202,7 +204,7 @@ def test_frozen_arrays_are_not_sent():
     mask = {"base": False, "head": True}
     masked = optim.compressed_gossip(optax.sgd(0.1), axis_size=8, mask=mask)
     assert count_sent_bytes(masked, params) == expected
-    assert sum(x.size for x in jax.tree.leaves(masked.init(params))) == 5 * 700 + 2
+    assert sum(x.size for x in jax.tree.leaves(masked.init(params))) == 6 * 700 + 267
 
     def drop_base(grads):  # as Equinox does for what is not differentiated
         return grads | {"base": {"a": None, "b": None}}

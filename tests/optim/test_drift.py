@@ -1,5 +1,6 @@
 """`correct_drift` against its float64 reference, and against data parallelism."""
 
+import contextlib
 import functools
 
 import chex
@@ -150,7 +151,12 @@ def test_own_classes_are_learned_as_by_data_parallelism(wrap):
 
     assert run(wrap(with_correction, inner)) < expected + 0.05
     gossip = functools.partial(optim.compressed_gossip, axis_size=4)
-    assert run(wrap(gossip, inner)) > expected + 0.5
+    assert run(wrap(gossip, inner)) < expected + 0.05
+
+    def correct_unsteered(inner):
+        return optax.chain(optim.correct_drift(axis_size=4), gossip(inner, steer=False))
+
+    assert run(wrap(correct_unsteered, inner)) < expected + 0.05
 
 
 def read_control(state):
@@ -228,7 +234,8 @@ def test_step_sends_one_bit_by_permutes_in_a_conditional():
     lowered = step.lower(weight, tx.init(weight), *draw_batch(0))
     sent = collectives(lowered.compile().as_text())
     assert {(x.kind, x.conditional, x.bytes) for x in sent} == {
-        ("collective-permute", True, message_bytes(weight, 8, bits)) for bits in (1, 8)
+        ("collective-permute", True, message_bytes(weight, 8, 1, steer=False)),
+        ("collective-permute", True, message_bytes(weight, 8, 8, inner_steps=2)),
     }
 
 
@@ -249,7 +256,7 @@ def test_invalid_counts_are_rejected(options):
         optim.correct_drift(**options)
 
 
-# ------------------------------------------------------------------ the warning
+# ------------------------------------------------------------------ the refusal
 
 
 @pytest.mark.parametrize("classes", [2, 10, 1000])
@@ -281,30 +288,44 @@ def test_only_labels_that_differ_by_replica_are_noticed(classes, replicas, examp
 )
 def test_labels_are_noticed_as_a_vector_a_column_or_one_hot(encode, count):
     watcher = own_data.LabelWatcher(4)
-    lines = []
-    with logs.forward_to(lines.append):
+    with expect_refusal(bool(count)):
         for _ in range(own_data.CALLS):
             watcher.observe({0: "y"}, [encode(np.arange(64) // 16)])
-    assert len(lines) == count
+    assert watcher.is_open == bool(count)
+
+
+def expect_refusal(is_refused):
+    if not is_refused:
+        return contextlib.nullcontext()
+    return pytest.raises(ValueError, match=r"own data.*correct_drift\(axis_size=4\)")
+
+
+def correct_noloco(inner, axis_size):
+    noloco = optim.noloco(inner, axis_size=axis_size)
+    return optax.chain(optim.correct_drift(axis_size=axis_size), noloco)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("is_corrected", "is_shuffled", "count"), [(0, 0, 1), (1, 0, 0), (0, 1, 0)]
+    ("wrap", "is_shuffled", "is_refused"),
+    [
+        (optim.noloco, False, True),
+        (optim.diloco, False, True),
+        (functools.partial(optim.compressed_gossip, steer=False), False, True),
+        (optim.compressed_gossip, False, False),
+        (correct_noloco, False, False),
+        (optim.noloco, True, False),
+    ],
 )
-def test_own_labels_without_the_correction_get_one_warning(
-    is_corrected, is_shuffled, count
+def test_own_labels_are_refused_unless_they_are_corrected(
+    wrap, is_shuffled, is_refused
 ):
-    tx = with_correction(optax.sgd(0.1))
-    if not is_corrected:
-        tx = optim.compressed_gossip(optax.sgd(0.1), axis_size=4)
+    tx = wrap(optax.sgd(0.1), axis_size=4)
     step = replicate(make_step(tx))
     state = train(tx, step, steps=())
     order = np.random.default_rng(0).permutation if is_shuffled else np.arange
-    lines = []
-    with logs.forward_to(lines.append):
+    with expect_refusal(is_refused):
         for number in range(20):
-            state = jax.block_until_ready(
-                step(*state, *draw_batch(number, order(CLASSES)))
-            )
-    assert ["correct_drift(axis_size=4)" in line for line in lines] == [True] * count
+            batch = draw_batch(number, order(CLASSES))
+            state = jax.block_until_ready(step(*state, *batch))
+    assert np.any(optim.merge_replicas(state[0]))

@@ -21,6 +21,9 @@ OUTER = {
     "gossip": optim.compressed_gossip,
     "local gossip": functools.partial(optim.compressed_gossip, inner_steps=INNER_STEPS),
     "diloco": functools.partial(optim.diloco, inner_steps=INNER_STEPS),
+    "diloco at one bit": functools.partial(
+        optim.diloco, inner_steps=INNER_STEPS, bits=1
+    ),
 }
 
 
@@ -49,7 +52,7 @@ def test_arrays_have_one_value_and_a_ruined_replica_is_named(name, seed, caplog)
     )
     ruined = rng.integers(count)
     bad_step = rng.integers(1, 7)
-    poison = rng.choice([np.nan, np.inf, 1e12] if name != "diloco" else [np.nan])
+    poison = rng.choice([np.nan, np.inf, 1e12] if "diloco" not in name else [np.nan])
     # One exchange refuses it; with a bye that is the next. The call after it logs.
     deadline = bad_step + INNER_STEPS * (1 + count % 2) + 1
     state = start(tx)
@@ -62,12 +65,11 @@ def test_arrays_have_one_value_and_a_ruined_replica_is_named(name, seed, caplog)
         check_copies_are_equal((state, loss))
         assert (float(loss) < 1e6) == (number < bad_step) or number > bad_step
 
-    culprit = "each of the replicas" if name == "diloco" else f"replica {ruined} "
+    culprit = "each of the replicas" if "diloco" in name else f"replica {ruined} "
     assert culprit in caplog.text
-    caplog.clear()
-    optim.merge_replicas(state[0])
-    assert culprit in caplog.text and "ruins the mean" in caplog.text
-    if name != "diloco":
+    with pytest.raises(ValueError, match=f"{culprit}.*ruins the mean"):
+        optim.merge_replicas(state[0])
+    if "diloco" not in name:
         healthy = optim.select_replica(state, (ruined + 1) % count)
         *state, loss = step(*healthy, x, y)
         assert float(loss) < 1e3

@@ -43,7 +43,7 @@ def test_step_sends_by_permutes_in_a_conditional_only():
     lowered = optim.replicate_step(step, 8).lower(*state, jnp.ones(8))
     found = collectives(lowered.compile().as_text())
     assert {(x.kind, x.conditional, x.bytes) for x in found} == {
-        ("collective-permute", True, message_bytes(params, 8, 1))
+        ("collective-permute", True, message_bytes(params, 8, 1, inner_steps=10))
     }
 
 

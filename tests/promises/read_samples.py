@@ -719,7 +719,7 @@ def train_gossip(steps: int, replicas: int = 4, **settings: Any) -> dict[str, An
     step = optim.replicate_step(train_step, replicas)
     state = optim.replicate_state((jnp.ones(4), tx.init(jnp.ones(4))), replicas)
     state, start, save = checkpoint.resume("own_loop", state)
-    restored = checksum(state)
+    restored = checksum((state[0], state[1]._replace(steering=None)))  # not stored
     for number in range(start, steps):
         batch = np.random.default_rng(number).normal(size=(16, 4)).astype(np.float32)
         state = jax.block_until_ready(step(*state, batch))

@@ -20,7 +20,7 @@ class Arm(NamedTuple):
     """The settings that determine a program, and thus its time and its bytes."""
 
     method: str
-    """gossip, noloco, muloco, sparseloco or dp"""
+    """gossip, noloco, diloco (at one bit), muloco, sparseloco or dp"""
     inner: str = "adamw"
     """adamw or muon"""
     b1: float = 0.9
@@ -35,6 +35,8 @@ class Arm(NamedTuple):
     """Whether NoLoCo's outer momentum is Nesterov's."""
     overlap: bool = True
     """Whether gossip sends while it computes the gradient."""
+    steer: bool = True
+    """Whether gossip steers."""
 
 
 class Rates(NamedTuple):
@@ -56,6 +58,8 @@ def build(arm: Arm, rates: Rates, replicas: int) -> Any:
         return rivals.muloco(inner, arm.interval, arm.bits, *outer)
     if arm.method == "sparseloco":
         return rivals.sparseloco(inner, arm.interval, arm.top_k, *outer)
+    if arm.method == "diloco":
+        return optim.diloco(inner, axis_size=replicas, inner_steps=arm.interval, bits=1)
     if arm.method == "noloco":
         return optim.noloco(
             inner,
@@ -74,6 +78,7 @@ def build(arm: Arm, rates: Rates, replicas: int) -> Any:
         inner_steps=arm.interval,
         overlap=arm.overlap,
         track_params=False,
+        steer=arm.steer,
     )
 
 
@@ -118,8 +123,11 @@ def count_bits(arm: Arm, shapes: Any, replicas: int) -> float:
     elif arm.method == "noloco":
         message = optim.exchange_bytes(shapes, axis_size=replicas, wire_dtype="int8")
         sent = 8 * message / size
+    elif arm.method == "diloco":
+        sent = 8 * optim.exchange_bytes(shapes, axis_size=replicas, bits=1) / size
     else:
-        sent = 8 * message_bytes(shapes, replicas, arm.bits) / size
+        options = {"steer": arm.steer, "inner_steps": arm.interval}
+        sent = 8 * message_bytes(shapes, replicas, arm.bits, **options) / size
     return sent / arm.interval
 
 

@@ -72,11 +72,16 @@ def build_gossip(problem: Problem, inner: Any, **settings: Any) -> Train:
 
 
 def build_islands(
-    problem: Problem, tx: Any, inner_momentum: float, *, is_late: bool
+    problem: Problem,
+    tx: Any,
+    inner_momentum: float,
+    case: str,
+    select: Callable[[Any, int], Any] = lambda batch, host: batch,
 ) -> Train:
     """Returns the training of two islands by a simulated clock.
 
-    The second runs at half speed, or else starts when half of the run is over.
+    In the `case` "slower island", the second runs at half speed. In "late island", it
+    starts when half of the run is over. `select` takes an island's part of a batch.
     """
     apply = _compile_update(tx)
 
@@ -100,7 +105,7 @@ def build_islands(
                 params, state = treedef.unflatten(arrays)
                 state = skipped_steps.settle(state, step - expected_step)
                 expected_step = step + 1
-                grads = problem.gradient(params, next(batches))
+                grads = problem.gradient(params, select(next(batches), host))
                 return jax.tree.leaves(apply(params, state, grads))
 
             island = group.start(host, weights, take_step, seconds)
@@ -110,10 +115,10 @@ def build_islands(
             island.params = initial
 
         start(0, STEP_S)
-        if is_late:
+        if case == "late island":
             group.at(steps * STEP_S / 2, partial(start, 1, STEP_S))
         else:
-            start(1, 2 * STEP_S)
+            start(1, STEP_S * (2 if case == "slower island" else 1))
         finisher = group.run()
         assert finisher is not None
         return problem.evaluate(_get_model(*treedef.unflatten(finisher.params)))

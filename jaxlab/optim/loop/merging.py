@@ -24,8 +24,8 @@ from jaxlab.system.replicas import unbox
 
 logger = get_logger(__name__)
 Tree = TypeVar("Tree")
-_MAY_BE_UNKNOWN = frozenset({"replica_std", "expected_params"})
-"""Fields of the optimizers' states that are not finite until they are first set."""
+_UNCHECKED = frozenset({"replica_std", "expected_params", "recent", "estimates"})
+"""Fields of the optimizers' states whose size says nothing about a replica's health."""
 _EQUAL_STEPS = 10
 """Steps for which an equal start and a warmup from zero may keep the replicas equal."""
 _AXIS_REMEDY = (
@@ -42,19 +42,18 @@ def merge_replicas(state: Tree) -> Tree:
     over the other mesh axes. `state` is not modified, so training can continue. In a
     multi-process job, all processes must call this.
 
-    Outside `jit`, it logs a warning if a replica is not finite or has diverged, and if
+    Outside `jit`, it checks that no replica ruins the mean, and logs a warning if
     integers such as counters differ between the replicas.
 
     Args:
         state: results of a replicated step, or a part of them; bare arrays with a
             leading replica axis, as under `jax.pmap`; or one model's state before the
             first step, which is copied. Bare arrays with one leading size could be
-            either. Unless the optimizer's state or their sharding decides, they count
-            as replicas, with a warning.
+            either, so the optimizer's state or their sharding must decide.
 
     Raises:
-        ValueError: if only some arrays have a replica axis, or if the optimizer has
-            taken steps and its state has none.
+        ValueError: if a replica is not finite or has diverged, or if it is unclear
+            which arrays have a replica axis.
 
     Examples:
         >>> import jax.numpy as jnp
@@ -78,8 +77,8 @@ def merge_state(tree: Tree) -> Tree:
 def select_replica(state: Tree, index: int | np.integer) -> Tree:
     """Returns the model of one replica; see `merge_replicas` for `state`.
 
-    In a multi-process job, all processes must call this with the same index. The arrays
-    of `correct_drift` are zero in the result, so all replicas can continue from it.
+    In a multi-process job, all processes must call this with the same index. The
+    gradients' controls are zero in the result, so all replicas can continue from it.
 
     Raises:
         ValueError: if there is no replica with that index.
@@ -125,13 +124,11 @@ def _has_replica_axis(tree: Any) -> bool:
     sizes = {len(x) for x in arrays}
     if len(sizes) != 1:
         return False
-    # Released programs pass such arrays, from the host or from one device.
-    logger.warning(
-        f"the arrays' leading axis is taken for {sizes.pop()} replicas, which is wrong "
-        "for one model's weights before the first step: pass the parameters together "
-        "with the optimizer's state, which shows whether they are replicated"
+    raise ValueError(
+        f"the arrays' leading axis could be {sizes.pop()} replicas, or belong to one "
+        "model: pass the parameters together with the optimizer's state, which shows "
+        "whether they are replicated"
     )
-    return True
 
 
 def _is_stacked_state(state: Any) -> bool:
@@ -199,18 +196,18 @@ def _select_arrays(arrays: dict[int, jax.Array], index: Any) -> dict[int, jax.Ar
 
 
 def _report_problems(leaves: Sequence[trees.ArrayLeaf]) -> None:
-    """Logs what makes the merged state differ from a healthy replica's."""
+    """Raises ValueError for a ruined replica, and logs integers that differ."""
     floats = []
     integers = {}
     for path, x, _ in leaves:
         if jnp.issubdtype(x.dtype, jnp.inexact):
-            if _MAY_BE_UNKNOWN.isdisjoint(path.split("/")):
+            if _UNCHECKED.isdisjoint(path.split("/")):
                 floats.append(x)
         elif not (is_typed_key(x) or is_raw_key(x, 1)):
             integers[path] = x
     sq_norms, differs = jax.tree.map(_fetch, _measure(floats, integers))
     if floats and (ruin := diagnosis.describe_ruin(dict(enumerate(sq_norms.tolist())))):
-        logger.warning(f"{ruin}, which ruins the mean: {diagnosis.RUIN_REMEDY}")
+        raise ValueError(f"{ruin}, which ruins the mean: {diagnosis.RUIN_REMEDY}")
     if names := [path or "the value" for path, flag in differs.items() if flag]:
         logger.warning(
             f"counters or other integers differ between the replicas, and the merged "
@@ -223,7 +220,9 @@ def _measure(floats: list[jax.Array], integers: dict[str, jax.Array]) -> Any:
     """Returns each replica's squared norm, and which integers are not all equal."""
 
     def sum_squares(x: jax.Array) -> jax.Array:
-        squares = jnp.square(jnp.abs(to_device_memory(x)).astype(jnp.float32))
+        size = jnp.abs(to_device_memory(x)).astype(jnp.float32)
+        # An infinity that all replicas have is meant, as in a mask or a best loss.
+        squares = jnp.where(jnp.isinf(size).all(0, keepdims=True), 0, jnp.square(size))
         return unshard_first_axis(squares.sum(tuple(range(1, x.ndim))))
 
     def differs(x: jax.Array) -> jax.Array:

@@ -1,4 +1,4 @@
-"""Warns if the replicas' labels differ, and the optimizer has no `correct_drift`.
+"""Rejects replicas whose labels differ, if their optimizer cannot correct for that.
 
 Only labels show that cheaply: one integer or one-hot row for each example, in the first
 few calls.
@@ -11,10 +11,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.core import Tracer
-
-from jaxlab.system.logs import get_logger
-
-logger = get_logger(__name__)
 
 CALLS = 8
 """The calls whose batches are compared. Reading them may wait for the device."""
@@ -45,17 +41,17 @@ class LabelWatcher:
         self._calls += 1
         if self._calls < CALLS:
             return
-        self.is_open = False
-        labels, self._labels = self._labels, {}
-        for name, shards in labels.items():
+        for name, shards in self._labels.items():
             if differs_by_replica(np.concatenate(shards, axis=1)):
-                logger.warning(
+                raise ValueError(
                     f"the replicas get different values of {name}, as if each had its "
-                    "own data, and may then learn far less than data parallelism: "
-                    "shuffle the examples, or with Adam or Muon write optax.chain("
-                    f"jaxlab.optim.correct_drift(axis_size={self._replicas}), gossip)"
+                    "own data, from which this optimizer may learn almost nothing: "
+                    "shuffle the examples, use compressed_gossip with its defaults, or "
+                    "write optax.chain(jaxlab.optim.correct_drift("
+                    f"axis_size={self._replicas}), tx)"
                 )
-                return
+        self.is_open = False
+        self._labels = {}
 
 
 def _read_labels(x: Any) -> np.ndarray | None:

@@ -44,9 +44,8 @@ from jaxlab.optim.loop.state import Tree, stack_state
 from jaxlab.optim.replicas import (
     check_drift_order,
     clear_unsent,
-    has_drift_state,
     is_array,
-    list_outer_states,
+    may_drift,
     numbers_to_arrays,
 )
 from jaxlab.system.logs import get_logger
@@ -84,8 +83,8 @@ def replicate_step(
       integer stays one. If it changes between calls, it is traced where `step` allows.
 
     List tables, such as class weights, in `shared_args`. A call that would divide an
-    array which another argument indexes is rejected. If an argument that is not divided
-    might be the batch, the second call logs a warning.
+    array which the step indexes or samples is rejected. If an argument that is not
+    divided might be the batch, the second call logs a warning.
 
     The step logs a warning if a replica is ruined, if the replicas' counters drift
     apart, or if it all-reduces its gradient. Given a state from `replicate_state`, it
@@ -105,8 +104,9 @@ def replicate_step(
         `replicate(state)` returns one model's state in the form of the step's results.
 
     Raises:
-        ValueError: when the step is called without the state of such an optimizer, or
-            with arrays whose role is ambiguous.
+        ValueError: when the step is called without the state of such an optimizer, with
+            arrays whose role is ambiguous, or with labels that differ by replica where
+            nothing corrects for that.
 
     Examples:
         >>> import jax, jax.numpy as jnp, optax
@@ -395,8 +395,8 @@ class ReplicatedStep:
         donate = [i for i in donated if roles[i] != Role.KEY]
         run = self._jit(mapped, state, donate, form)
         check_drift_order(values)
-        may_drift = list_outer_states(values) and not has_drift_state(values)
-        return _Program(run, roles, state.keys(), shapes, batch if may_drift else {})
+        watched = batch if may_drift(values) else {}
+        return _Program(run, roles, state.keys(), shapes, watched)
 
     def _flatten_call(self, call: Call, is_state: Sequence[bool]) -> Callable[..., Any]:
         """Returns the step as a function of the arguments' arrays."""

@@ -14,9 +14,6 @@ from typing import Any, NamedTuple
 
 from jax.extend.core import Jaxpr, JaxprEqn, Literal, jaxprs_in_params
 
-from jaxlab.system.logs import get_logger
-
-logger = get_logger(__name__)
 _CALLS = ("jit", "closed_call", "custom_jvp_call", "custom_vjp_call", "remat2")
 _CONTROL_FLOW = ("scan", "cond")
 _INDEX_OPERATIONS = (
@@ -53,7 +50,7 @@ class _Value(NamedTuple):
 
 
 def check_batch(jaxpr: Jaxpr, batch: Mapping[int, str]) -> None:
-    """Raises ValueError if an argument indexes the batch; warns if a sample does.
+    """Raises ValueError if an argument or a random sample indexes the batch.
 
     Args:
         jaxpr: one replica's step.
@@ -70,11 +67,11 @@ def check_batch(jaxpr: Jaxpr, batch: Mapping[int, str]) -> None:
             "the step indexes it like a table: pass a table as an argument of its own, "
             "and list that in shared_args, or in state_args if the step updates it"
         )
-    # Sampling from a share of a data set is valid, but not from one of a schedule.
     if names := ", ".join(sorted(tables[_Source.RANDOM])):
-        logger.warning(
-            f"argument {names} is divided among the replicas as the batch, so each "
-            "samples from only a part of it: list a table or data set in shared_args"
+        raise ValueError(
+            f"argument {names} would be divided among the replicas as the batch, so "
+            "each would sample from only a part of it: list a table or data set in "
+            "shared_args, or give each replica's own data an entry of a leading axis"
         )
 
 

@@ -126,7 +126,7 @@ def test_a_scalar_reads_as_the_mean_unless_it_is_a_count_that_differs():
         correct + 1
 
 
-def test_merging_before_the_first_step_gives_the_model_or_warns(caplog):
+def test_merging_before_the_first_step_gives_the_model_or_raises(caplog):
     square = {"kernel": jnp.eye(4), "bias": jnp.arange(4.0)}
     state = square, make_optimizer(4).init(square)
     layers = {"kernel": jnp.asarray(INITIAL), "bias": jnp.zeros(OUTPUTS)}
@@ -138,9 +138,17 @@ def test_merging_before_the_first_step_gives_the_model_or_warns(caplog):
     stacked = replicate_state(square, make_mesh(replica=4))
     np.testing.assert_array_equal(merge_replicas(stacked)["kernel"], np.eye(4))
     assert not caplog.text
-    # These could be four replicas on one device, as released programs pass them.
-    assert merge_replicas(square)["bias"] == 1.5
-    assert "together with the optimizer's state" in caplog.text
+    # These could also be four replicas on one device.
+    for bare in square, jnp.zeros(8):
+        with pytest.raises(ValueError, match="together with the optimizer's state"):
+            merge_replicas(bare)
+
+
+def test_infinities_that_all_replicas_share_are_merged():
+    mask = jnp.array([[0, -np.inf], [2, -np.inf]])
+    assert merge_replicas(Replicas(mask)).tolist() == [1, -np.inf]
+    with pytest.raises(ValueError, match="replica 1 is not finite"):
+        merge_replicas(Replicas(mask.at[0, 1].set(0)))
 
 
 def test_an_integer_stays_one_without_jit_and_a_counter_compiles_once_more(compiled):

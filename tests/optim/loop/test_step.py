@@ -309,7 +309,7 @@ def test_misuse_gives_one_line_with_the_remedy():
         assert "\n" not in str(error.value)
     with jax.set_mesh(make_mesh(data=8)), pytest.raises(ValueError, match="that mesh"):
         replicate_step(plain, 8)
-    with pytest.warns(UserWarning, match="8 replicas along 'replica' never exchange"):
+    with pytest.raises(ValueError, match="axis_size is 1, but .* pass axis_size=8"):
         replicate_step(make_step(make_optimizer(1)), 8).lower(*state, X, Y)
 
 
