@@ -8,11 +8,9 @@ any step that it can rank may be one that it would keep.
 import json
 from collections.abc import Sequence
 
-from jaxlab.checkpoint import foreign, layout, manifest, records
+from jaxlab.checkpoint import foreign, layout, records
 from jaxlab.storage import AnyPath
-from jaxlab.system.logs import get_logger
 
-logger = get_logger(__name__)
 _NO_DICT = ""
 """The tag that stands for metrics that are no dict, which `save` cannot supply."""
 
@@ -48,12 +46,6 @@ def update_file(folder: AnyPath) -> None:
     """Brings the manager's file of a step up to date with the metrics added later."""
     if not records.is_continuation(folder) or foreign.list_items(folder) == [""]:
         return  # no manager ranks this layout
-    if manifest.read_digest(folder, layout.ORBAX_METRICS):  # as jaxlab 0.9 wrote it
-        logger.warning(
-            f"orbax still reads the earlier metrics of {folder}, since that "
-            "checkpoint's manifest has their hash"
-        )
-        return
     try:
         files = encode_file(_read_tags(folder), records.read_metrics(folder))
     except layout.CorruptionError:  # it is reported if it is restored

@@ -3,7 +3,6 @@
 The twin of each folder is one to which the same library saved the later steps too.
 """
 
-import json
 import random
 import shutil
 import warnings
@@ -20,7 +19,6 @@ from flax.training import checkpoints
 from flax.training.train_state import TrainState
 
 from jaxlab import checkpoint, storage
-from jaxlab.checkpoint import layout, manifest
 from jaxlab.errors import CheckpointError, UserError
 from tests.checkpoint.support.faults import copy_tree, read_tree
 from tests.support.cases import campaign
@@ -317,20 +315,6 @@ def test_step_that_the_manager_cannot_rank_is_reported(
     assert warning in caplog.text
     with open_manager(tmp_path, best_fn=bool) as manager:
         assert manager.best_step() == 1
-
-
-def test_metrics_that_a_manifest_lists_stay_valid(tmp_path, caplog):
-    save_with_orbax(tmp_path, 1, ocp.args.StandardSave([1]), {"a": 1}, best_fn=len)
-    with checkpoint.open_checkpoints(tmp_path) as manager:
-        checkpoint.save(manager, 2, [2], metrics={"a": 2})
-    path = tmp_path / "2" / layout.MANIFEST
-    listing = json.loads(path.read_text())
-    data = (tmp_path / "2" / layout.ORBAX_METRICS).read_bytes()
-    listing["files"][layout.ORBAX_METRICS] = manifest.describe_file(data)  # as 0.9 did
-    path.write_text(json.dumps(listing))
-    checkpoint.resume(tmp_path, [0]).save(2, [2], {"a": 3})
-    assert "orbax still reads the earlier metrics" in caplog.text
-    assert checkpoint.resume(tmp_path, [0]).step == 2
 
 
 def test_metadata_and_items_are_the_new_steps_or_reported(tmp_path, caplog):
