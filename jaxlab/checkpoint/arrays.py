@@ -1,5 +1,7 @@
 """Copies a state's shards from the devices to the host, and back onto any mesh."""
 
+import hashlib
+import json
 import math
 from collections.abc import Callable, Sequence
 
@@ -11,6 +13,7 @@ from jaxlab.checkpoint.leaves import Leaf, to_stored
 from jaxlab.checkpoint.replication import plan_writes
 from jaxlab.checkpoint.shards import build_array, local_ranges, range_shape
 from jaxlab.errors import UserError
+from jaxlab.parallel.multihost import all_gather_text
 
 
 def copy_to_host(leaves: Sequence[Leaf]) -> list[Block]:
@@ -50,6 +53,31 @@ def check_global(name: str, x: jax.Array) -> None:
             f"of {jax.process_count()} processes needs global arrays; put it on the "
             "job's mesh"
         )
+
+
+def check_host_values(leaves: Sequence[Leaf]) -> None:
+    """Raises a UserError, on all processes, if their values on the host differ.
+
+    A checkpoint has only those of process 0, which a restart gives to every process.
+    """
+    on_host = [leaf for leaf in leaves if not isinstance(leaf.value, jax.Array)]
+    if jax.process_count() == 1 or not on_host:
+        return
+    own = {leaf.name: _hash_value(to_stored(leaf)) for leaf in on_host}
+    first, *others = map(json.loads, all_gather_text(json.dumps(own)))
+    for process, digests in enumerate(others, 1):
+        if differing := first.items() ^ digests.items():
+            name, _ = min(differing)
+            raise UserError(
+                f"state.{name} differs between processes 0 and {process}, but a "
+                "checkpoint holds one value for all; derive it from the step and "
+                "jax.process_index(), or save the process_allgather of it"
+            )
+
+
+def _hash_value(x: jax.Array | np.ndarray | str) -> str:
+    data = np.ravel(x).view(np.uint8).data
+    return hashlib.sha256(data).hexdigest()[:16]
 
 
 def count_local_bytes(x: jax.ShapeDtypeStruct) -> int:

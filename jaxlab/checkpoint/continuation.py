@@ -46,11 +46,14 @@ class Template(NamedTuple):
     """The names of the leaves of each pytree; "" is the step's folder itself."""
     device_items: list[str]
     """The items whose arrays were saved with their shardings, and not from NumPy."""
+    other_items: list[str]
+    """The items that are no pytrees."""
     json_items: list[str]
+    """Those of them that `JsonSave` wrote."""
     marker: dict[str, Any]
     """The entries of orbax's marker that are the same at each step."""
-    custom_metadata: dict[str, Any]
-    """The user's entry of that marker, for a save that gets none."""
+    has_custom_metadata: bool
+    """Whether that marker has an entry of the user's."""
     metric_tags: list[str]
     """The metrics that the manager was given, which its `best_fn` may read."""
 
@@ -59,33 +62,28 @@ class Template(NamedTuple):
         return self.prefix + str(step).zfill(self.width)
 
 
-def make_default_template(
-    state: FlatState, custom_metadata: Mapping[str, Any] | None
-) -> Template:
+def make_default_template(state: FlatState) -> Template:
     """Returns the layout in which orbax's manager saves one pytree by default."""
     return Template(
         prefix="",
         width=0,
         items={_DEFAULT_ITEM: [leaf.name for leaf in state.leaves]},
         device_items=[_DEFAULT_ITEM],
+        other_items=[],
         json_items=[],
         marker={},
-        custom_metadata=dict(custom_metadata or {}),
+        has_custom_metadata=False,
         metric_tags=[],
     )
 
 
 def find_template(
     folders: Sequence[AnyPath], inspections: Sequence[records.Inspection]
-) -> tuple[Template | None, Files]:
+) -> Template | None:
     """Finds the layout for new checkpoints, in a folder that another program began.
 
     The layout is read from the last usable checkpoint that orbax or Flax wrote, or that
-    jaxlab wrote in their layout.
-
-    Returns:
-        That layout, and the files of the same checkpoint's items that are not pytrees.
-        (None, {}) if there is no such checkpoint.
+    jaxlab wrote in their layout. The result is None if there is no such checkpoint.
     """
     pairs = list(zip(folders, inspections, strict=True))
     foreign_folders = [x for x, y in pairs if y.origin == records.Origin.ORBAX]
@@ -100,8 +98,8 @@ def find_template(
             tags = ranking.find_tags([*foreign_folders, folder])
             template = _read_template(folder, tags)
             if template.items:
-                return template, _read_other_items(folder)
-    return None, {}
+                return template
+    return None
 
 
 def _read_template(folder: AnyPath, tags: list[str]) -> Template:
@@ -110,7 +108,7 @@ def _read_template(folder: AnyPath, tags: list[str]) -> Template:
     width = len(digits) if digits.startswith("0") else 0
     if folder.is_file():  # Flax's reader takes a file and a folder of orbax alike
         names = list(foreign.list_leaves(folder)[""])
-        return Template(prefix, width, {"": names}, [], [], {}, {}, [])
+        return Template(prefix, width, {"": names}, [], [], [], {}, False, [])
     items = {}
     device_items = []
     for item in foreign.list_items(folder):
@@ -124,42 +122,41 @@ def _read_template(folder: AnyPath, tags: list[str]) -> Template:
         width,
         items,
         device_items,
+        foreign.list_other_items(folder),
         foreign.list_json_items(folder),
         {key: x for key, x in marker.items() if key == "item_handlers"},
-        marker.get("custom_metadata") or {},
+        bool(marker.get("custom_metadata")),
         tags,
     )
 
 
-def _read_other_items(folder: AnyPath) -> Files:
-    """Returns the files of the items that are no pytrees."""
-    items = foreign.list_other_items(folder)
-    paths = [path for item in items for path in layout.list_files(folder / item)]
-    return {str(path.relative_to(folder)): path.read_bytes() for path in paths}
+def check_complete(
+    template: Template,
+    folder: AnyPath,
+    json_items: Collection[str],
+    custom_metadata: Mapping[str, Any] | None,
+) -> None:
+    """Raises UserError if a save lacks something that the folder's checkpoints have.
 
-
-def describe_copies(
-    folder: AnyPath, others: Files, given: Collection[str], has_old_metadata: bool
-) -> str | None:
-    """Returns a warning if a new checkpoint repeats anything of an earlier one.
-
-    Args:
-        folder: the checkpoint folder.
-        others: the files of the items that are no pytrees.
-        given: those of these items that the save got.
-        has_old_metadata: whether it repeats orbax's `custom_metadata`.
+    Their readers need it, and an earlier step's value may be wrong for this one, as a
+    data position is.
     """
-    copies = sorted({name.partition("/")[0] for name in others} - set(given))
-    remedies = ["put a JSON item into the state, a dict of the items"] if copies else []
-    if has_old_metadata:
-        copies.append("custom_metadata")
-        remedies.append("pass custom_metadata= to `save`")
-    if not copies:
-        return None
-    return (
-        f"new checkpoints in {folder} repeat an earlier step's {', '.join(copies)}; "
-        f"for values that change with the step, {' and '.join(remedies)}"
-    )
+    for item in template.other_items:
+        if item not in template.json_items:
+            raise UserError(
+                f"the checkpoints in {folder} have the item {item}, which only orbax "
+                "can write; save the restored state to another folder"
+            )
+        if item not in json_items:
+            raise UserError(
+                f"the checkpoints in {folder} have the JSON item {item}, which the "
+                "state lacks; pass a dict of all their items as the state"
+            )
+    if template.has_custom_metadata and custom_metadata is None:
+        raise UserError(
+            f"the last checkpoint in {folder} has custom_metadata; pass this step's to "
+            "`save`, or custom_metadata={} to store none"
+        )
 
 
 def encode_json_items(values: Mapping[str, Any]) -> Files:

@@ -49,6 +49,7 @@ ORBAX_MARKER = "_CHECKPOINT_METADATA"
 ORBAX_COMMIT = "commit_success.txt"
 CLAIM = "jaxlab-unfinished"
 QUARANTINE = "damaged"
+ROLLED_BACK = "rolled_back"
 THREADS = 8
 # orbax ignores a folder with its own suffix, and the rest identifies jaxlab's.
 STAGING = ".orbax-checkpoint-tmp-jaxlab-"
@@ -280,21 +281,25 @@ def discard(folder: AnyPath) -> None:
     storage.remove_tree(folder, last=CLAIM)
 
 
-def quarantine(source: AnyPath) -> str:
-    """Moves a checkpoint into `damaged/`, and returns its name there."""
+def move_aside(source: AnyPath, subfolder: str) -> str:
+    """Moves a checkpoint into a folder beside it, and returns its name there."""
     root = source.parent
     storage.check_lock(root)
-    taken = list_names(root / QUARANTINE)
+    taken = list_names(root / subfolder)
     name = source.name
     count = 1
     while name in taken:
         count += 1
         name = f"{source.name}-{count}"
     if isinstance(source, Path):
-        (root / QUARANTINE).mkdir(exist_ok=True)
-        source.rename(source.parent / QUARANTINE / name)
+        (root / subfolder).mkdir(exist_ok=True)
+        source.rename(source.parent / subfolder / name)
         return name
-    target = root / QUARANTINE / name
+    target = root / subfolder / name
+    if source.is_file():  # Flax's msgpack
+        storage.copy_file(source, target)
+        source.unlink()
+        return name
 
     def copy(file: Any) -> None:
         storage.copy_file(file, target / str(file.relative_to(source)))

@@ -11,10 +11,10 @@ background, with checksums. `restore` verifies what it reads against those.
 In a folder that orbax or Flax began, it has their layout instead; see `continuation`.
 With `orbax_layout`, an empty folder gets orbax's default layout in the same way.
 
-A checkpoint is moved or removed only if its contents prove that jaxlab wrote it. If its
-bytes are wrong it is moved to `damaged/`, and if it has expired it is removed. A failed
-read raises an error and changes nothing, and so does a restore from a folder whose
-checkpoints are all corrupt.
+If a checkpoint's contents prove that jaxlab wrote it, it is moved to `damaged/` when
+its bytes are wrong, and removed when it has expired. Any other is moved only by a
+rollback; see `save`. A failed read raises an error and changes nothing, and so does a
+restore from a folder whose checkpoints are all corrupt.
 
 In a multi-process job, all processes call these functions in the same order, and get
 the same results and errors. Only process 0 lists, commits, moves and removes.
@@ -89,8 +89,6 @@ class Checkpoints:
         names: the folder's name for each step that was found or saved.
         ignored: the names in the folder that are none of its checkpoints.
         template: the layout of new checkpoints, if another program began the folder.
-        other_items: on process 0, the latest files of that layout's items that are no
-            pytrees.
         orbax_layout: whether the first checkpoint gets orbax's default layout.
         initial: the state that `resume` got, and that a restart will pass again.
         warned: the topics of the warnings that are given only once.
@@ -109,7 +107,6 @@ class Checkpoints:
     names: dict[int, str] = dataclasses.field(default_factory=dict)
     ignored: list[str] = dataclasses.field(default_factory=list)
     template: continuation.Template | None = None
-    other_items: dict[str, bytes] = dataclasses.field(default_factory=dict, repr=False)
     orbax_layout: bool = False
     initial: matching.Target | None = dataclasses.field(default=None, repr=False)
     warned: set[str] = dataclasses.field(default_factory=set)
@@ -225,9 +222,7 @@ def _reload(manager: Checkpoints) -> None:
             pairs = sorted(names.items())
             folders = [] if manager.read_only else [root / name for _, name in pairs]
             inspections = layout.map_threads(records.inspect_folder, folders)
-            template, manager.other_items = continuation.find_template(
-                folders, inspections
-            )
+            template = continuation.find_template(folders, inspections)
         return pairs, ignored, inspections, template
 
     pairs, manager.ignored, inspections, template = broadcast_from_process_0(scan)
@@ -322,19 +317,21 @@ def save(
         manager: from `open_checkpoints`.
         step: number of optimizer steps taken.
         state: pytree of arrays with any sharding, numbers and strings. It may hold NNX
-            objects and Equinox modules. Functions in it are not stored.
+            objects and Equinox modules. Functions in it are not stored. Values on the
+            host must be equal in all processes.
         description: JSON metadata; `restore` checks that its "model" matches.
         metrics: stored too; `eval/loss` ranks the checkpoints for `keep_best`. If
             `manager` has saved or restored this step, they are added to its checkpoint.
-        force: save even if a later step has a checkpoint, as after a rollback. The
-            later ones are kept until the run has passed them.
+        force: roll back to this step, so that a restart resumes from it. The
+            checkpoints of later steps are moved to `rolled_back/`, and so is one of
+            this step that `manager` has neither saved nor restored.
         before_commit: called in process 0's background thread before the checkpoint
             counts, to store what must not be older than it, such as metrics.
-        custom_metadata: JSON for orbax's `metadata(step)`, as in its own `save`. If it
-            is None in a folder of orbax, the latest one is repeated, with a warning.
+        custom_metadata: JSON for orbax's `metadata(step)`, as in its own `save`. In a
+            folder of orbax it is required if the last checkpoint has some.
 
     Returns:
-        False if skipped: this step or, without `force`, a later one has a checkpoint.
+        False if skipped, because this step or a later one has a checkpoint.
 
     Raises:
         UserError: this or the previous save failed. Earlier checkpoints are intact.
@@ -349,9 +346,11 @@ def save(
     _check_writable(manager)
     step = check_step(step)
     manager.wait()
-    existing = list_steps(manager)
     encoded = records.encode_metrics(metrics)
-    if step in existing or (existing and step < existing[-1] and not force):
+    abandoned = _list_abandoned(manager, step) if force else []
+    existing = [x for x in list_steps(manager) if x not in abandoned]
+    if existing and step <= existing[-1]:
+        _roll_back(manager, abandoned)
         # Any other checkpoint of this step holds another state than the one measured.
         if encoded and step in manager.lineage & _list_own(manager):
             record_metrics(manager, step, encoded)
@@ -362,15 +361,21 @@ def save(
             )
         return False
     _check_metadata(custom_metadata)
-    if manager.template is not None:
-        state, custom_metadata = _continue_extras(manager, state, custom_metadata)
+    state, json_items = _split_json_items(manager, state, custom_metadata)
     flat, record = _make_record(manager, state, description, encoded)
-    if manager.orbax_layout and not existing:
-        manager.template = continuation.make_default_template(flat, custom_metadata)
+    json_files = continuation.encode_json_items(json_items)
+    texts = [leaves.Leaf(item, item, json.dumps(x)) for item, x in json_items.items()]
+    arrays.check_host_values([*flat.leaves, *texts])
+    if manager.orbax_layout and not existing and manager.template is None:
+        manager.template = continuation.make_default_template(flat)
     name, items, make_metadata = _plan_files(
-        manager, step, flat, record, custom_metadata or {}
+        manager, step, flat, json_files, record, custom_metadata or {}
     )
     shards = {item: arrays.copy_to_host(x.leaves) for item, x in items.items()}
+    _roll_back(manager, abandoned)  # only now, when nothing rejects the save
+    if manager.template is not None:
+        has_some = bool(custom_metadata)
+        manager.template = manager.template._replace(has_custom_metadata=has_some)
     committed = [x.name for x in _locate_all(manager, existing).values()]
     manager.writing = step
     manager.names[step] = name
@@ -389,6 +394,33 @@ def save(
     return True
 
 
+def _list_abandoned(manager: Checkpoints, step: int) -> list[int]:
+    """Returns the checkpoints' steps that do not lead to a run's state at `step`."""
+    first = step + 1 if step in manager.lineage else step
+    return [x for x in list_steps(manager) if x >= first]
+
+
+def _roll_back(manager: Checkpoints, abandoned: Sequence[int]) -> None:
+    for step in abandoned:
+        path = _move_aside(manager, step, layout.ROLLED_BACK)
+        _warn(f"checkpoint {step} is rolled back, and has been moved to {path}")
+
+
+def _move_aside(manager: Checkpoints, step: int, subfolder: str) -> AnyPath:
+    """Takes a checkpoint out of use, and returns its new path, for messages."""
+
+    def move() -> str:
+        with layout.report_unreachable(manager.folder):
+            return layout.move_aside(_locate(manager, step)[0], subfolder)
+
+    name = broadcast_from_process_0(move)
+    manager.steps.discard(step)
+    manager.lineage.discard(step)
+    manager.foreign.pop(step, None)
+    manager.keep.set_loss(step, None)
+    return manager.folder / subfolder / name
+
+
 def _check_metadata(custom_metadata: Mapping[str, Any] | None) -> None:
     try:
         json.dumps(dict(custom_metadata or {}))
@@ -396,27 +428,16 @@ def _check_metadata(custom_metadata: Mapping[str, Any] | None) -> None:
         raise UserError(f"custom_metadata must be a dict of JSON: {error}") from error
 
 
-def _continue_extras(
+def _split_json_items(
     manager: Checkpoints, state: Any, custom_metadata: Mapping[str, Any] | None
-) -> tuple[Any, Mapping[str, Any]]:
-    """Updates the items that are no pytrees, and warns of what is only repeated.
-
-    Returns:
-        The state without those items, and the step's `custom_metadata`.
-    """
+) -> tuple[Any, dict[str, Any]]:
+    """Returns a state without orbax's JSON items, and those; none may be missing."""
     template = manager.template
-    assert template is not None
-    state, values = foreign.split_json_items(state, template.json_items)
-    manager.other_items |= continuation.encode_json_items(values)
-    has_old_metadata = custom_metadata is None and bool(template.custom_metadata)
-    message = continuation.describe_copies(
-        manager.folder, manager.other_items, values, has_old_metadata
-    )
-    _warn_once(manager, "copies", message)
-    if custom_metadata is None:
-        return state, template.custom_metadata
-    manager.template = template._replace(custom_metadata=dict(custom_metadata))
-    return state, custom_metadata
+    if template is None:
+        return state, {}
+    state, json_items = foreign.split_json_items(state, template.json_items)
+    continuation.check_complete(template, manager.folder, json_items, custom_metadata)
+    return state, json_items
 
 
 def list_tags(manager: Checkpoints) -> list[str]:
@@ -472,12 +493,14 @@ def _plan_files(
     manager: Checkpoints,
     step: int,
     state: leaves.FlatState,
+    json_files: continuation.Files,
     record: dict[str, Any],
     custom_metadata: Mapping[str, Any],
 ) -> tuple[str, dict[str, leaves.FlatState], Callable[[], dict[str, bytes]]]:
     """Decides how a checkpoint is laid out: in jaxlab's way, or by the template.
 
-    `record` is the contents of the checkpoint's description file.
+    `json_files` are those of orbax's JSON items, and `record` is the contents of the
+    checkpoint's description file.
 
     Returns:
         The name of the step's folder; the part of the state that goes into each item,
@@ -493,7 +516,6 @@ def _plan_files(
         return str(step), {layout.STATE: state}, make_metadata
     name = template.format_name(step)
     items = continuation.split_state(template, state)
-    others = manager.other_items
     if items is None:
         _warn(
             f"the state is no dict of {', '.join(template.items)}, the items in "
@@ -501,14 +523,14 @@ def _plan_files(
         )
         template = template._replace(marker={})
         items = {layout.STATE: state}
-        others = {}
+        json_files = {}
     record = record | {"name": name, "metric_tags": template.metric_tags}
     text = json.dumps(record).encode()
     make_metadata = functools.partial(
         continuation.make_metadata,
         template,
         items,
-        others,
+        json_files,
         record["metrics"],
         text,
         custom_metadata,
@@ -762,7 +784,7 @@ def _load_items(
     matching.check_types(stored, target, partial, path, remedy)
     for item in foreign.list_other_items(folder):
         if item not in wanted:
-            log(_describe_other_item(path, item, item in json_items))
+            log(f"checkpoint {path} also has the item {item}, which is not restored")
     values = {item: foreign.read_json_item(folder, item) for item in wanted}
     if donate:
         leaves.delete_arrays(given.flat)
@@ -780,16 +802,6 @@ def _choose_remedy(state: Any, items: Sequence[str]) -> str:
     if len(items) > 1 and keys != set(items):
         return f"pass a dict of orbax's items {', '.join(items)} as the state"
     return matching.STATE_REMEDY
-
-
-def _describe_other_item(path: AnyPath, item: str, is_json: bool) -> str:
-    message = (
-        f"checkpoint {path} also has {item}; only orbax restores that, and new "
-        "checkpoints get an unchanged copy"
-    )
-    if is_json:
-        message += f", unless the state is a dict of the items that includes {item}"
-    return message
 
 
 def _skip_step(
@@ -870,15 +882,7 @@ def _quarantine(manager: Checkpoints, step: int) -> str:
     if manager.read_only:
         manager.damaged.add(step)
         return "skipped"
-
-    def move() -> str:
-        with layout.report_unreachable(manager.folder):
-            return layout.quarantine(_locate(manager, step)[0])
-
-    name = broadcast_from_process_0(move)
-    manager.steps.discard(step)
-    manager.keep.set_loss(step, None)
-    return f"moved to {manager.folder / layout.QUARANTINE / name}"
+    return f"moved to {_move_aside(manager, step, layout.QUARANTINE)}"
 
 
 def _has_quarantined(manager: Checkpoints) -> bool:

@@ -10,7 +10,7 @@ from jaxlab.checkpoint.records import BEST_METRIC
 from jaxlab.errors import CheckpointError, ConfigError
 from jaxlab.parallel.multihost import broadcast_from_process_0
 from jaxlab.storage import AnyPath
-from jaxlab.system import pauses
+from jaxlab.system import pauses, preemption
 from jaxlab.system.logs import Sink, get_logger
 
 logger = get_logger(__name__)
@@ -30,7 +30,9 @@ class Resumed(NamedTuple):
 class Saver:
     """Saves a checkpoint whenever the step has reached another multiple of `every`.
 
-    It also saves any step whose `eval/loss` is among the `keep_best` lowest.
+    It also saves any step whose `eval/loss` is among the `keep_best` lowest. Under
+    `jax.distributed`, all processes save one step after any has received SIGTERM, and
+    then continue, as with orbax's manager.
 
     Attributes:
         checkpoints: the open folder.
@@ -40,6 +42,7 @@ class Saver:
         self.checkpoints = checkpoints
         self._every = every
         self._last = step
+        self._awaits_preemption = True
 
     def __call__(
         self,
@@ -55,7 +58,9 @@ class Saver:
         `custom_metadata` is stored with a new one, as by `checkpoint.save`.
         """
         step = manager.check_step(step)
-        is_due = force or step // self._every != self._last // self._every
+        is_preempted = self._poll_preemption(step)
+        is_multiple = step // self._every != self._last // self._every
+        is_due = force or is_preempted or is_multiple
         steps = manager.list_steps(self.checkpoints) if metrics else []
         adds_metrics = step in steps and step in self.checkpoints.lineage
         if not (is_due or adds_metrics or self._is_among_best(metrics)):
@@ -75,6 +80,17 @@ class Saver:
             )
         self._last = max(self._last, step)
         return started
+
+    def _poll_preemption(self, step: int) -> bool:
+        """Returns True once: for the first new step after a notice of preemption."""
+        if not self._awaits_preemption or step <= self._last:
+            return False
+        try:
+            is_preempted = preemption.is_preempted(step)
+        except RuntimeError:  # the service is off, so SIGTERM has its usual effect
+            return False
+        self._awaits_preemption = not is_preempted
+        return is_preempted
 
     def _is_among_best(self, metrics: Mapping[str, Any] | None) -> bool:
         keep = self.checkpoints.keep
@@ -128,7 +144,7 @@ def resume(
         The state, its step, and a function `save(step, state, metrics=None,
         force=False, custom_metadata=None)` to call after each step. At the first start
         these are `state` itself and step 0. A pending save is finished when the program
-        exits.
+        exits; if it fails, the exit code is 1.
 
     Examples:
         >>> from jaxlab.checkpoint import resume

@@ -54,8 +54,8 @@ class RetentionPolicy:
     def select(self, steps: Iterable[int], current: int | None = None) -> set[int]:
         """Returns the steps to keep once `current`, by default the last, is saved.
 
-        After a rollback there are later steps. They do not count as the latest, which
-        would expire every new checkpoint, and they stay until the run has passed them.
+        There are later steps if `current` has only got its metrics. They stay, and do
+        not count as the latest, since the run may be about to roll them back.
         """
         steps = sorted(steps)
         later = [s for s in steps if current is not None and s > current]

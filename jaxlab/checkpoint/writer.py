@@ -9,11 +9,13 @@ The threads exchange these messages through JAX's coordination service, as a col
 would interleave with those of the training step. A failure in any process reaches all.
 
 Python's private `threading._register_atexit` finishes a pending save at exit. Without
-it, `save` returns only when the checkpoint is stored.
+it, `save` returns only when the checkpoint is stored. If a save has failed and nobody
+has waited for it, the exit code is 1.
 """
 
 import atexit
 import contextlib
+import ctypes
 import itertools
 import json
 import posixpath
@@ -88,6 +90,17 @@ def _finish_at_exit() -> None:
     for future, path in list(_unreported.items()):
         if (error := finish_save(future)) is not None:
             logger.error(f"checkpoint {path} was not written: {error}")
+            _set_exit_code(1)
+
+
+def _set_exit_code(code: int) -> None:
+    """Replaces the exit code of a program that is already exiting.
+
+    Python ignores `SystemExit` in an exit hook, and `os._exit` would skip the program's
+    other hooks and lose its buffered files. The C library's hooks run after all that.
+    """
+    libc = ctypes.CDLL(None)
+    libc["__cxa_atexit"](libc["_exit"], ctypes.c_void_p(code), None)
 
 
 def _register_exit_hook() -> bool:

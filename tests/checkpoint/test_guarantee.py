@@ -176,15 +176,16 @@ class CheckpointMachine(Machine):
         step, value = self.step, next(self.serial)
         loss = self.random.choice([None, self.random.random()])
         metrics = {} if loss is None else {"eval/loss": loss}
-        is_taken = step in self.values or step in checkpoint.list_steps(self.manager)
+        latest = checkpoint.list_steps(self.manager)[-1]
+        is_taken = step in self.values or step <= latest
 
         def save():
             state = make_state(value)
-            started = checkpoint.save(self.manager, step, state, {}, metrics, True)
+            started = checkpoint.save(self.manager, step, state, {}, metrics)
             self.manager.wait()
             return started
 
-        if is_taken:  # by the run before a rollback, or by the second process
+        if is_taken:  # by the second process
             with contextlib.suppress(UserError):
                 assert not save()
             return self.judge()
@@ -209,8 +210,16 @@ class CheckpointMachine(Machine):
         known = {*checkpoint.list_steps(self.manager)} & self.values.keys()
         if steps := sorted(known - self.corrupt):
             self.step = step = self.random.choice(steps)
+            self.manager = self.open()
             assert restore_value(self.manager, step) == (step, self.values[step])
+            assert not checkpoint.save(self.manager, step, TARGET, force=True)
+            for later in [x for x in self.values if x > step]:
+                assert (self.folder / f"rolled_back/{later}/manifest.json").is_file()
+                del self.values[later]
+                self.losses.pop(later, None)
+                self.corrupt.discard(later)
             self.judge()
+            assert max(list_steps(self.folder)) == step
 
     def damage(self):
         if steps := sorted(self.values.keys() - self.corrupt):
@@ -241,7 +250,7 @@ class CheckpointMachine(Machine):
         best = sorted(self.losses, key=self.losses.get)[: self.best]
         kept = {*sorted(steps)[-self.last :], *best}
         left = {x.split("/")[0] for x in read_tree(self.folder).keys() - self.others}
-        assert left - {"damaged"} == set(map(str, kept))
+        assert left - {"damaged", "rolled_back"} == set(map(str, kept))
 
 
 class SnapshotMachine(Machine):
@@ -496,14 +505,34 @@ def test_corrupt_metrics_cost_no_valid_checkpoint(tmp_path, caplog):
     assert list_steps(tmp_path) == [1, 3, 4] and "may be the best" in caplog.text
 
 
-def test_rollback_keeps_new_checkpoints_and_the_later_ones(tmp_path, caplog):
-    with checkpoint.open_checkpoints(tmp_path) as manager:
-        for step, loss in ((100, 1.0), (900, 8.0), (1000, 9.0)):
-            checkpoint.save(manager, step, TARGET, {}, {"eval/loss": loss})
+def test_restart_after_a_rollback_resumes_the_new_run(folder, caplog):
+    with checkpoint.open_checkpoints(folder, keep_last=3) as manager:
+        for step, loss in ((100, 1.0), (200, 0.5), (900, 9.0)):
+            checkpoint.save(manager, step, make_state(-step), {}, {"eval/loss": loss})
         restore_value(manager, 100)
-        for step in (200, 300, 400):
-            assert checkpoint.save(manager, step, TARGET, force=True)
+        files = read_tree(folder)
         # This loss is that of another state than the stored one.
-        assert not checkpoint.save(manager, 900, TARGET, {}, {"eval/loss": 0.1}, True)
-    assert list_steps(tmp_path) == [100, 300, 400, 900, 1000]
-    assert "step 900 and its metrics were not saved" in caplog.text
+        assert not checkpoint.save(manager, 200, TARGET, {}, {"eval/loss": 0.1})
+        assert "step 200 and its metrics were not saved" in caplog.text
+        with pytest.raises(UserError, match="state.w is <object"):
+            checkpoint.save(manager, 200, {"w": object()}, force=True)
+        assert read_tree(folder) == files
+        assert checkpoint.save(manager, 200, make_state(200), force=True)
+        for step in (300, 400):
+            assert checkpoint.save(manager, step, make_state(step))
+    assert list_steps(folder) == [100, 200, 300, 400]  # 100 is the best again
+    state, step, _ = checkpoint.resume(folder, TARGET)
+    assert (step, state["w"][0]) == (400, 400) and "does not read" not in caplog.text
+    aside = checkpoint.open_checkpoints(folder / "rolled_back", read_only=True)
+    assert [restore_value(aside, x) for x in (200, 900)] == [(200, -200), (900, -900)]
+
+
+def test_forced_save_of_the_restored_step_is_a_rollback(tmp_path):
+    save_steps(tmp_path, 1)
+    for _ in range(2):
+        save_steps(tmp_path, 2)
+        with checkpoint.open_checkpoints(tmp_path) as manager:
+            restore_value(manager, 1)
+            assert not checkpoint.save(manager, 1, make_state(1), force=True)
+        assert checkpoint.resume(tmp_path, TARGET).step == 1
+    assert layout.list_names(tmp_path / "rolled_back") == ["2", "2-2"]

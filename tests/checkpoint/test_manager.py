@@ -134,7 +134,7 @@ def test_step_is_saved_only_once(tmp_path):
         assert not save(manager, 4, make_state(4), MODEL)
         assert save(manager, 4, make_state(4), MODEL, force=True)
         _, step = restore(manager, abstract(make_state()), description=MODEL)
-    assert step == 5
+    assert step == 4
 
 
 def truncate(path):

@@ -88,7 +88,7 @@ def test_several_items_are_a_dict(tmp_path, write):
     write(tmp_path, {1: ocp.args.Composite(**items, data=ocp.args.JsonSave({}))})
     lines = []
     assert_same(checkpoint.resume(tmp_path, blank(state), log=lines.append)[0], state)
-    assert "also has data; only orbax restores that" in lines[0]
+    assert "also has the item data, which is not restored" in lines[0]
     with pytest.raises(UserError, match="pass a dict of orbax's items ema, params"):
         checkpoint.resume(tmp_path, state["ema"])
 

@@ -46,13 +46,13 @@ def describe(tree):
     return structure, list(map(describe_leaf, values))
 
 
-def continue_loop(folder, make, start, steps):
+def continue_loop(folder, make, start, steps, custom_metadata=None):
     """Resumes from `start`, and saves the steps."""
     state, step, save = checkpoint.resume(folder, make(0), log=len)
     assert step == start
     assert describe(state) == describe(make(start))
     for step in steps:
-        save(step, make(step))
+        save(step, make(step), custom_metadata=custom_metadata)
     save.wait()
 
 
@@ -161,7 +161,7 @@ def test_empty_folder_gets_the_default_layout_of_orbax_on_request(tmp_path):
     with open_manager(ours, best_fn=lambda x: x["accuracy"]) as manager:
         metadata = manager.metadata(manager.best_step())
     assert {key: getattr(metadata, key) for key in extras} == extras
-    continue_loop(ours, make_varied_state, 2, [3, 4])  # without the option
+    continue_loop(ours, make_varied_state, 2, [3, 4], {})  # without the option
     assert list_names(ours) == {"3", "4"} and (ours / "4/default").is_dir()
 
 
@@ -182,6 +182,7 @@ def test_composite_keeps_its_items(tmp_path):
             "params": {"w": jnp.full(2, step, jnp.int32)},
             "ema": {"w": jnp.full(3, -step, jnp.int32)},
             "progress": {"seen": list(range(step))},
+            "description": {"width": 2},
         }
 
     def to_args(step):
@@ -190,7 +191,7 @@ def test_composite_keeps_its_items(tmp_path):
             params=ocp.args.StandardSave(state["params"]),
             ema=ocp.args.PyTreeSave(state["ema"]),
             progress=ocp.args.JsonSave(state["progress"]),
-            description=ocp.args.JsonSave({"width": 2}),
+            description=ocp.args.JsonSave(state["description"]),
         )
 
     ours, twin = tmp_path / "ours", tmp_path / "twin"
@@ -201,9 +202,7 @@ def test_composite_keeps_its_items(tmp_path):
     assert list_names(ours) == {"1", "3", "4"}
     actual, expected = (dict(read_with_orbax(x).items()) for x in (ours, twin))
     assert describe(actual) == describe(expected)
-    lines = []
-    _, _, save = checkpoint.resume(ours, make(0), log=lines.append)
-    assert "also has description" in lines[0] and "unchanged copy" in lines[0]
+    _, _, save = checkpoint.resume(ours, make(0))
     with pytest.raises(UserError, match="state.progress must be JSON"):
         save(5, make(5) | {"progress": jnp.ones(2)})
 
@@ -317,31 +316,59 @@ def test_step_that_the_manager_cannot_rank_is_reported(
         assert manager.best_step() == 1
 
 
-def test_metadata_and_items_are_the_new_steps_or_reported(tmp_path, caplog):
+def test_no_item_or_metadata_of_an_earlier_step_is_repeated(tmp_path):
     items = ocp.args.Composite(
         params=ocp.args.StandardSave([1]), data=ocp.args.JsonSave({"position": 1})
     )
     with open_manager(tmp_path) as manager:
         manager.save(1, args=items, custom_metadata={"epoch": 1})
+    files = read_tree(tmp_path)
     _, _, save = checkpoint.resume(tmp_path, [0], keep_last=9, log=len)
-    for step in (2, 3):
-        save(step, [step])
-    save.wait()
-    assert caplog.text.count("repeat an earlier step's data, custom_metadata;") == 1
-    caplog.clear()
-    state = {"params": [4], "data": {"position": 4}}
-    _, _, save = checkpoint.resume(tmp_path, state, keep_last=9)
+    with pytest.raises(UserError, match="JSON item data, which the state lacks"):
+        save(2, [2], custom_metadata={"epoch": 2})
+    state = {"params": [2], "data": {"position": 2}}
+    with pytest.raises(UserError, match="has custom_metadata; pass this step's"):
+        save(2, state)
     with pytest.raises(UserError, match="custom_metadata must be a dict of JSON"):
-        save(4, state, custom_metadata={"epoch": jnp.ones(1)})
-    save(4, state, custom_metadata={"epoch": 4})
-    assert "repeat" not in caplog.text
-    save(5, state)
+        save(2, state, custom_metadata={"epoch": jnp.ones(1)})
+    assert read_tree(tmp_path) == files
+    save(2, state, custom_metadata={"epoch": 2})
+    save(3, state, custom_metadata={})
+    save(4, state)
     save.wait()
-    assert "repeat an earlier step's custom_metadata;" in caplog.text
     with open_manager(tmp_path) as manager:
-        metadata = [manager.metadata(x).custom_metadata for x in (3, 4, 5)]
-        assert metadata == [{"epoch": 1}, {"epoch": 4}, {"epoch": 4}]
-        assert [manager.restore(x).data["position"] for x in (3, 4)] == [1, 4]
+        metadata = [manager.metadata(x).custom_metadata for x in (2, 3, 4)]
+        assert metadata == [{"epoch": 2}, {}, {}]
+        assert manager.restore(2).data == {"position": 2}
+
+
+def test_item_that_only_orbax_can_write_is_not_repeated(tmp_path):
+    items = ocp.args.Composite(
+        params=ocp.args.StandardSave([1]),
+        rng=ocp.args.NumpyRandomKeySave(np.random.RandomState(0).get_state()),
+    )
+    save_with_orbax(tmp_path, 1, items)
+    state, _, save = checkpoint.resume(tmp_path, [0], log=len)
+    assert state == [1]
+    with pytest.raises(UserError, match="item rng, which only orbax can write"):
+        save(2, state)
+
+
+@pytest.mark.parametrize("use_orbax", [False, True])
+def test_flax_reads_the_step_of_a_rollback(folder, tmp_path, use_orbax):
+    for step in (1, 5):
+        save_with_flax(tmp_path / "flax", make_state(step), step, use_orbax)
+    run = folder / "run"
+    copy_tree(tmp_path / "flax", run)
+    files = read_tree(run)
+    with checkpoint.open_checkpoints(run) as manager:
+        checkpoint.restore(manager, make_state(0), step=1)
+        assert checkpoint.save(manager, 2, make_state(2), force=True)
+    moved = {k.removeprefix("rolled_back/"): x for k, x in read_tree(run).items()}
+    assert files.items() <= moved.items()
+    assert checkpoint.resume(run, make_state(0)).step == 2
+    copy_tree(run, tmp_path / "copy")
+    assert checkpoints.restore_checkpoint(tmp_path / "copy", None)["step"] == 2
 
 
 def test_best_step_by_another_metric_does_not_expire_unannounced(tmp_path, caplog):

@@ -16,6 +16,7 @@ from jaxlab.checkpoint import orbax_io
 from jaxlab.errors import ConfigError, UserError
 from tests.checkpoint.support.leaves import assert_same
 from tests.support import ROOT
+from tests.support.runs import run_ranks
 
 
 @pytest.mark.slow
@@ -125,8 +126,12 @@ def test_orbax_saves_of_the_program_run_at_the_same_time(tmp_path):
 
 
 EXIT_WHILE_SAVING = """
-import sys
+import atexit, sys
+atexit.register(print, "the program's own hook ran")
 from jaxlab import checkpoint
+
+unflushed = open(f"{sys.argv[1]}/log", "w")
+unflushed.write("last line")
 
 def fail():
     raise OSError("no metrics")
@@ -144,6 +149,71 @@ def test_pending_save_is_finished_or_reported_at_exit(tmp_path):
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
     assert f"{tmp_path}/bad/1 was not written: no metrics" in result.stderr
     assert checkpoint.resume(tmp_path / "good", {"x": 0})[:2] == ({"x": 5}, 1)
+    assert result.returncode == 1
+    assert result.stdout.endswith("the program's own hook ran\n")
+    assert (tmp_path / "log").read_text() == "last line"
+
+
+PREEMPTED = """
+    import os, signal, sys
+    import jax
+    from jax.experimental import multihost_utils
+    from jaxlab import checkpoint
+    from jaxlab.system import preemption
+
+    port, rank, folder = int(sys.argv[1]), int(sys.argv[2]), sys.argv[3]
+    jax.distributed.initialize(f"localhost:{port}", 2, rank)
+    _, _, save = checkpoint.resume(folder, {"step": 0}, every=10**9, log=len)
+    saved = []
+    step = 0
+    while not saved or step < saved[0] + 50:
+        step += 10  # JAX's own function would wait for one more than a step
+        multihost_utils.sync_global_devices("step")
+        if save(step, {"step": step}):
+            saved.append(step)
+        if step == 30 and rank == 1:
+            os.kill(os.getpid(), signal.SIGTERM)
+        is_preempted = preemption.is_preempted(0)  # as a monitor polls too
+        assert is_preempted or not saved
+    print("saved", *saved)
+"""
+
+
+@pytest.mark.slow
+def test_all_processes_save_one_step_when_one_is_preempted(tmp_path):
+    results = run_ranks(PREEMPTED, 2, tmp_path)
+    assert [code for code, _, _ in results] == [0, 0], results
+    state, step, _ = checkpoint.resume(tmp_path, {"step": 0})
+    assert state["step"] == step > 30
+    assert [out.splitlines()[-1] for _, out, _ in results] == [f"saved {step}"] * 2
+
+
+OWN_VALUES = """
+    import sys
+    import jax, ml_dtypes, numpy as np, pytest
+    from jax.experimental.multihost_utils import process_allgather
+    from jaxlab import checkpoint
+    from jaxlab.errors import UserError
+
+    port, rank, folder = int(sys.argv[1]), int(sys.argv[2]), sys.argv[3]
+    jax.config.update("jax_enable_preemption_service", False)
+    jax.distributed.initialize(f"localhost:{port}", 2, rank)
+    equal = [float("nan"), "", np.ones((2, 3), ml_dtypes.bfloat16).T, np.ones(0)]
+    state = {"equal": equal, "own": process_allgather(np.int32(rank))}
+    _, _, save = checkpoint.resume(folder, state)
+    for own in rank, f"shard {rank}", np.full(2, rank), np.zeros(rank), [0] * rank:
+        with pytest.raises(UserError, match="state.own.* differs between processes"):
+            save(1, state | {"own": own})
+    assert save(1, state)
+    save.wait()
+    assert checkpoint.resume(folder, state).state["own"][rank] == rank
+"""
+
+
+@pytest.mark.slow
+def test_host_values_that_differ_by_process_are_rejected(tmp_path):
+    results = run_ranks(OWN_VALUES, 2, tmp_path)
+    assert [code for code, _, _ in results] == [0, 0], results
 
 
 def test_orbax_adds_no_lines_to_a_log_at_level_info(tmp_path, caplog):

@@ -36,7 +36,9 @@ BREAKS = {
         r"\.NetworkPeers: the argument '(profile|entries)' has no default",
     ),
     "`IslandLoop`": (r"\.IslandLoop: the argument 'options' has no default",),
-    "`Checkpoints.orbax`": (r"\.Checkpoints: the argument ('orbax'|.* is not number)",),
+    "`Checkpoints.orbax`": (
+        r"\.Checkpoints: the argument ('orbax'|'other_items'|.* is not number)",
+    ),
     "`Recorder.record_gc_pauses`": (r"\.record_gc_pauses is gone",),
     "the extra `baselines`": ("^extras: baselines ",),
     "`SHARD`": ("^targets of make: SHARD ",),
