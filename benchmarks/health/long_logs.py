@@ -45,20 +45,16 @@ LOGS = {
         "[rank0]:[titan] {date} - root - INFO - \x1b[31mstep: {step:2}  \x1b[32mloss: "
         "{loss:7.4f}  \x1b[33mmemory: 48.51GiB(61.31%)  \x1b[34mtps: 6,512\x1b[39m",
     ),
-    "mmengine": (
-        "",
-        "{date:.19} - mmengine - INFO - Epoch(train) [{epoch}][{batch}/5000]  lr: "
-        "1.0000e-03  eta: 3:18:23  time: {s:.4f}  data_time: {data:.4f}  memory: 3921  "
-        "loss: {loss:.4f}",
-    ),
+    "tqdm": ("", " 10%|#  | {step}/9000000 [{span}<10:00,  2.00it/s, loss={loss:.4f}]"),
 }
-PATTERN = r"at (?P<step>\d+) took (?P<step_ms>[\d.]+)ms"
+START = 1.75e9
+PATTERN = r"at (?P<step>\d+) took (?P<step_ms>[\d.]+)ms, loss (?P<loss>\S+)"
 
 
 def write_log(path: Path, header: str, template: str, rows: int) -> None:
     """Writes the log of a simulated run, in little memory, which a child inherits."""
     rng = random.Random(0)
-    clock = 1.75e9
+    clock = START
     with path.open("w") as file:
         print(header, file=file)
         for step in range(1, rows + 1):
@@ -68,8 +64,7 @@ def write_log(path: Path, header: str, template: str, rows: int) -> None:
             date = time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(clock))
             line = template.format(
                 step=step,
-                epoch=1 + (step - 1) // 5000,
-                batch=1 + (step - 1) % 5000,
+                span="{}:{:02}".format(*divmod(int(clock - START), 60)),
                 s=seconds,
                 ms=1e3 * seconds,
                 data=seconds / 100,

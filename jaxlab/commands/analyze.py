@@ -29,9 +29,9 @@ class Analyze:
     heatmap: str | None = None
     """draw each rank's lag behind the others into this .png, .svg or .pdf file"""
     pattern: str | None = None
-    """for a text log that is not read without it: a regular expression with the named
-    group step or epoch and, unless the lines have time stamps, step_seconds or
-    step_ms"""
+    """for the text log of an unknown trainer: a regular expression with the named
+    group step or epoch and, unless the lines have time stamps, step_seconds or step_ms;
+    optionally loss"""
     plot: str | None = None
     """draw the step times, the loss and the findings into this .png, .svg or .pdf
     file"""

@@ -15,6 +15,7 @@ from jaxlab.health.offline.analysis.recurring import find_stalls
 from tests.health.support.step_times import FAULTS, simulate
 
 PATTERN = r"iter (?P<step>\d+).* time (?P<step_ms>[\d.]+)ms"
+EPOCH_PATTERN = rf"epoch (?P<epoch>\d+) {PATTERN}"
 
 
 def format_table(**columns):
@@ -54,16 +55,20 @@ def test_torn_lines_of_a_step_log_are_counted(tmp_path, capsys):
     assert "lines: 2 read, 1 skipped" in text and "restarts: 1" in text
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("flags", [(), ("--pattern", PATTERN)])
-@pytest.mark.parametrize("prefix", ["epoch {} ", ""])
-def test_later_epochs_are_read(report, prefix, flags):
+@pytest.mark.parametrize(
+    "header, line, flags",
+    [
+        ("epoch,iter,ms", "{},{},{}", ()),
+        ("", "epoch {} iter {}: time {}ms", ("--pattern", EPOCH_PATTERN)),
+    ],
+)
+def test_later_epochs_are_read(report, header, line, flags):
     lines = [
-        f"{prefix.format(epoch)}iter {i}: time {300 if epoch < 2 else 900}ms"
+        line.format(epoch, i, 300 if epoch < 2 else 900)
         for epoch in range(5)
         for i in range(1, 301)
     ]
-    summary, [finding] = report(lines, *flags)
+    summary, [finding] = report([header, *lines], *flags)
     assert (summary["steps"], summary["epochs"], summary["restarts"]) == (1500, 5, 0)
     assert (finding["kind"], finding["first_step"]) == ("slowdown", 601)
     assert finding["seconds_lost"] == pytest.approx(540)
@@ -72,20 +77,20 @@ def test_later_epochs_are_read(report, prefix, flags):
 def test_restart_from_an_earlier_epoch_is_no_new_epoch(report):
     epochs = [1, 2, 3, 2, 3, 4]
     lines = [f"epoch {e} iter {i} time 500ms" for e in epochs for i in range(1, 101)]
-    summary, findings = report(lines)
+    summary, findings = report(lines, "--pattern", EPOCH_PATTERN)
     assert (summary["epochs"], summary["restarts"], findings) == (4, 1, [])
     assert (summary["repeated_steps"], summary["repeated_seconds"]) == (200, 100)
 
 
 def test_restarts_from_the_start_are_all_read(report):
     lines = [f"iter {i} time 500ms" for end in (300, 280, 310) for i in range(end)]
-    summary, _ = report(lines)
+    summary, _ = report(lines, "--pattern", PATTERN)
     assert (summary["steps"], summary["restarts"]) == (890, 2)
 
 
 def test_unnamed_ranks_that_lag_are_read_once(report):
     steps = [j for i in range(0, 600, 20) for _ in range(4) for j in range(i, i + 20)]
-    summary, _ = report(f"iter {i} time 500ms" for i in steps)
+    summary, _ = report(f"iter {i}: loss 2, time 500ms" for i in steps)
     assert (summary["steps"], summary["restarts"], summary["seconds"]) == (600, 0, 300)
 
 
@@ -113,7 +118,7 @@ def test_clock_shows_that_a_column_is_sampled(report):
     rows = slice(9, None, 10)
     columns = {"step": range(10, 2001, 10), "step_time": seconds[rows]}
     summary, _ = report(format_table(**columns, timestamp=seconds.cumsum()[rows]))
-    assert summary["seconds"] == pytest.approx(seconds.sum())
+    assert summary["seconds"] == pytest.approx(seconds[10:].sum())  # from the first row
     summary, _ = report(format_table(**columns))
     assert any("--durations" in note for note in summary["notes"])
 

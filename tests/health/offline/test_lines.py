@@ -1,16 +1,16 @@
-"""Tests the limits on a file's lines, and that its division into blocks is unseen."""
+"""Tests the limits on a file's lines, and that its spelling changes no result."""
 
+import csv
 import gzip
+import io
 import json
 
 import hypothesis.strategies as st
-import numpy as np
 import pytest
 from hypothesis import given, settings
 
 from jaxlab.errors import UserError
 from jaxlab.health.offline.reading.formats import lines
-from jaxlab.health.offline.reading.formats.json_logs import MAX_DEPTH
 from jaxlab.health.offline.reading.sources import load_trace
 
 
@@ -23,22 +23,11 @@ def test_long_line_is_rejected_before_its_end_is_read(tmp_path):
         load_trace(tmp_path / "x")
 
 
-@pytest.mark.parametrize(
-    "text",
-    [
-        "[" * 100_000,
-        '{"a":' * 100_000,
-        '{"step": 1, "dt": 1}\n' * 3
-        + '{"a": '
-        + "[" * MAX_DEPTH
-        + "]" * MAX_DEPTH
-        + "}",
-    ],
-    ids=["arrays", "objects", "later line"],
-)
-def test_deep_json_is_rejected_as_such(tmp_path, text):
-    (tmp_path / "x").write_text(text)
-    with pytest.raises(UserError, match="deeper than the limit of 64 levels"):
+@pytest.mark.parametrize("before", ["", '{"step": 1, "dt": 1}\n' * 3], ids=[0, 3])
+@pytest.mark.parametrize("opening", ["[", '{"a":'])
+def test_deep_json_is_rejected_as_such(tmp_path, before, opening):
+    (tmp_path / "x").write_text(before + opening * 100_000)
+    with pytest.raises(UserError, match="nests JSON too deeply"):
         load_trace(tmp_path / "x")
 
 
@@ -48,55 +37,61 @@ def test_a_unit_in_a_legacy_encoding_is_not_taken_for_another(tmp_path):
         load_trace(tmp_path / "x")
 
 
-def test_brackets_in_strings_and_in_a_row_are_no_nesting(report):
-    record = {"dt": 2, "text": '\\"[' * 100, "pairs": [[1, 2]] * 100}
-    summary, _ = report(json.dumps(record | {"step": i}) for i in range(3))
-    assert summary["seconds"] == 6
+def test_unclosed_quotation_mark_hides_no_rows(report):
+    with pytest.raises(UserError, match="no valid CSV"):
+        report(["step,step_seconds,note", "1,2,a", '2,2,"b', "3,2,c"])
 
 
-@pytest.mark.slow
-@settings(max_examples=100, deadline=None)
-@given(
-    st.lists(st.text("ab é€,", max_size=9), max_size=8),
-    st.sampled_from(["\n", "\r\n", "\r"]),
-    st.sampled_from(["utf-8", "utf-8-sig", "utf-16", "utf-32", "cp1252"]),
-    st.integers(4, 20),
-)
-def test_lines_are_the_same_in_any_blocks(tmp_path_factory, texts, end, encoding, size):
-    texts = ["head", *texts]
-    path = tmp_path_factory.getbasetemp() / "lines.txt"
-    path.write_bytes("".join(text + end for text in texts).encode(encoding))
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(lines, "BLOCK_BYTES", size)
-        blocks = list(lines.TextFile(path).read_blocks())
-    if encoding == "cp1252":  # only its bytes that are no UTF-8 are lost
-        texts = [text.encode(encoding).decode(errors="replace") for text in texts]
-    assert [x[:-1] for block in blocks for x in block.text.to_pylist()] == texts
-    assert [i for block in blocks for i in block.numbers] == [*range(1, len(texts) + 1)]
+@st.composite
+def draw_table(draw, rows):
+    """Returns the lines of a table in any dialect."""
+    delimiter = draw(st.sampled_from(",;\t|"))
+    decimal = draw(st.sampled_from(".,"))
+    spell = draw(st.sampled_from([str, str.upper, lambda x: x.replace("_", " ")]))
+    note = st.sampled_from(["", "a", "a,b;c", 'say "a"', "two\nlines", "é"])
+    order = draw(st.permutations(range(3)))
+    quoting = draw(st.sampled_from([csv.QUOTE_MINIMAL, csv.QUOTE_ALL]))
+    text = io.StringIO()
+    writer = csv.writer(text, delimiter=delimiter, quoting=quoting, lineterminator="\n")
+    header = [spell(x) for x in ("step", "step_time", "note")]
+    writer.writerows(draw(st.sampled_from([[], [["Step time"], []], [["# run 1"]]])))
+    writer.writerow(header[i] for i in order)
+    for step, ms in rows:
+        cells = step, f"{ms / 1e3:.4f}".replace(".", decimal), draw(note)
+        writer.writerow(cells[i] for i in order)
+        writer.writerows(draw(st.sampled_from([[], [], [[]], [["", "", ""]]])))
+    return text.getvalue()
 
 
-@pytest.mark.slow
-@pytest.mark.seeds(0, 1)
-@pytest.mark.parametrize(
-    "header, forms",
-    [
-        ("step,step_seconds,text", ["{},{},a", "{}, {}", '{},"{}","a\nb"', "{},{},a,"]),
-        ("step;step_seconds", ["{};{}", "{};{}e0"]),
-        ("", ['{{"step": {}, "dt": {}}}', '{{"step": {}, "dt": "{}"}}\n{{"step": 1,']),
-        ("", ["step {} dt {}s", "step {} dt {}s\nsaving", "step {} dt {}e3ms"]),
-    ],
-)
-def test_fast_and_slow_parsers_agree(tmp_path, monkeypatch, seed, header, forms):
-    monkeypatch.setattr(lines, "BLOCK_BYTES", 256)
-    rng = np.random.default_rng(seed)
-    seconds = rng.uniform(1, 2, 200).round(5)
-    is_usual = rng.random(200) < 0.9
-    rows = [
-        (forms[0] if is_usual[i] else rng.choice(forms)).format(i, x)
-        for i, x in enumerate(seconds)
-    ]
-    text = "\n".join([header, *rows])
-    (tmp_path / "x").write_text(text.replace(".", ",") if ";" in header else text)
-    times = load_trace(tmp_path / "x").times
-    assert times.steps.tolist() == [*range(200)]
-    np.testing.assert_allclose(times.seconds, seconds, rtol=1e-12)
+@st.composite
+def draw_json(draw, rows):
+    """Returns JSON Lines or a document, with numbers or with strings."""
+    convert = draw(st.sampled_from([float, str, "{} s".format]))
+    records = [{"step": x, "perf": {"step_time": convert(ms / 1e3)}} for x, ms in rows]
+    if draw(st.booleans()):
+        return json.dumps(records, indent=draw(st.sampled_from([None, 1])))
+    return draw(st.sampled_from(["\n", "\n\n"])).join(map(json.dumps, records))
+
+
+@st.composite
+def draw_log(draw, rows):
+    """Returns nanoGPT's lines among other output."""
+    prefix = draw(st.sampled_from(["", "[rank0]:", " 0: ", "\x1b[32m", "INFO "]))
+    other = st.sampled_from(["", "\n", "saving\n", "Map:  5%|# | 1/9 [00:01<00:09]\r"])
+    lines = [f"{prefix}iter {step}: loss 2.0, time {ms}.00ms\n" for step, ms in rows]
+    return "".join(draw(other) + line for line in lines)
+
+
+@settings(max_examples=150, deadline=None)
+@given(st.data(), st.lists(st.integers(1, 10**5), min_size=2, max_size=6))
+def test_any_spelling_gives_the_written_times(tmp_path_factory, data, times_ms):
+    rows = list(enumerate(times_ms, 1))
+    text = data.draw(draw_table(rows) | draw_json(rows) | draw_log(rows))
+    text = text.replace("\n", data.draw(st.sampled_from(["\n", "\r\n", "\r"])))
+    encodings = st.sampled_from(["utf-8", "utf-8-sig", "utf-16", "utf-32", "cp1252"])
+    content = text.encode(data.draw(encodings))
+    path = tmp_path_factory.getbasetemp() / "spelled"
+    path.write_bytes(gzip.compress(content) if data.draw(st.booleans()) else content)
+    times = load_trace(path).times
+    assert times.steps.tolist() == [step for step, _ in rows]
+    assert (1e3 * times.seconds).tolist() == pytest.approx(times_ms)

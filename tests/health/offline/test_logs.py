@@ -149,7 +149,7 @@ def test_pattern_reads_other_logs(tmp_path, capsys, more):
         ("time_step,reward\n1,2\n2,2", None, "has no step times"),
         ("it 1", None, "pass --pattern"),
         ("it 1", "(", "no regular expression"),
-        ("it 1", "it", "needs a group"),
+        ("it 1", "it", "has no step times"),
         ("it 1", "x(?P<step>1)", "no line"),
     ],
 )

@@ -12,30 +12,25 @@ from jaxlab.health.offline.reading.sources import load_trace
 from tests.health.support.time_stamps import stamp
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("fits", [2, 8])
-def test_fits_are_not_compared(report, fits):
-    lines = []
-    for fit in range(fits):
-        for epoch in range(1, 11):
-            bar = f"500/500 [=====] - {5 + 20 * fit}s {10 + 40 * fit}ms/step"
-            lines += [f"Epoch {epoch}/10", f"{bar} - loss: {1 / epoch:.3f}"]
-    summary, findings = report(lines)
-    assert (summary["launches"], summary["repeated_steps"], findings) == (fits, 0, [])
-    assert summary["seconds_above_median"] == 0
+@pytest.mark.parametrize("launches", [2, 8])
+def test_launches_are_not_compared(report, launches):
+    rows = [f"{500 * i},{10 + 40 * n}" for n in range(launches) for i in range(1, 11)]
+    summary, findings = report(["step,step_ms", *rows])
+    assert (summary["launches"], summary["repeated_steps"]) == (launches, 0)
+    assert (summary["seconds_above_median"], findings) == (0, [])
 
 
 def test_break_between_launches_is_no_stall(report):
     starts = (0, 900, 9000)
     lines = [f"{stamp(t + 2 * i)} iter {i} loss 2" for t in starts for i in range(50)]
-    summary, findings = report(lines)
+    summary, findings = report(lines, "--pattern", r"iter (?P<step>\d+)")
     assert (summary["launches"], summary["epochs"], findings) == (3, None, [])
     assert summary["seconds"] == 3 * 98
 
 
-def test_loss_that_starts_again_shows_a_launch_with_its_own_findings(report):
+def test_each_launch_has_its_own_findings(report):
     lines = [
-        f"step {i}/600 loss {5 - i / 200:.3f} dt {1 + (launch and i > 300)}s"
+        f"iter {i}: loss {5 - i / 200:.3f}, time {1 + (launch and i > 300)}000ms"
         for launch in range(2)
         for i in range(1, 601)
     ]
@@ -64,7 +59,8 @@ def test_first_and_last_step_of_each_epoch_give_no_slowdown_or_false_period(repo
     for epoch in range(100):
         lines.append(line.format(epoch, 0, 0.29 if epoch % 3 else 0.31))
         lines.append(line.format(epoch, 399, 0.38 if epoch == 70 else 0.2))
-    summary, findings = report(lines)
+    pattern = r"(?P<epoch>\d+) \[(?P<step>\d+)/.*Time: (?P<step_seconds>[\d.]+)"
+    summary, findings = report(lines, "--pattern", pattern)
     assert ([x["period"] for x in summary["recurring_stalls"]], findings) == ([400], [])
 
 
@@ -85,14 +81,14 @@ def test_stalls_far_above_the_clocks_resolution_are_not_joined(report):
     assert [x["kind"] for x in findings] == ["stall"]
 
 
-@pytest.mark.parametrize("flags", [(), ("--pattern", r"Epoch (?P<epoch>\d+) train")])
-def test_epochs_are_timed_by_their_training_lines(report, flags):
+def test_epochs_are_timed_by_their_training_lines(report):
     lines = []
     for i in range(1, 31):
         lines += [f"{stamp(400 * i)} Epoch {i}/50 begins"] * (i < 30)
         lines += [f"{stamp(400 * i + 390)} Epoch {i} val | loss nan"]
         lines += [f"{stamp(400 * i + 395)} Epoch {i} train | loss 2.0"]
-    summary, findings = report(lines, *flags)
+    pattern = r"Epoch (?P<epoch>\d+) train . loss (?P<loss>\S+)"
+    summary, findings = report(lines, "--pattern", pattern)
     assert (summary["seconds"], summary["losses"], findings) == (29 * 400, 30, [])
 
 
@@ -134,15 +130,6 @@ def test_plot_without_matplotlib_is_rejected_before_reading(monkeypatch):
         main(["missing.log", "--plot", "steps.png"])
 
 
-def test_two_durations_get_one_note_with_the_option_that_decides(report):
-    lines = [f"step {i} loss 2 step_time 0.5 iter_time 2.0" for i in range(1, 41)]
-    [note] = [x for x in report(lines)[0]["notes"] if "--pattern" in x]
-    assert "pass --pattern to read step_time" in note
-    pattern = r"step (?P<step>\d+).* step_time (?P<step_seconds>\S+)"
-    summary, _ = report(lines, "--pattern", pattern)
-    assert (summary["seconds"], summary["notes"]) == (20, [])
-
-
 def test_conflict_with_the_clock_gets_one_note_with_the_option_that_decides(report):
     lines = ["step,step_time,runtime", *(f"{i},1,{2.5 * i}" for i in range(1, 41))]
     summary, _ = report(lines)
@@ -154,9 +141,9 @@ def test_conflict_with_the_clock_gets_one_note_with_the_option_that_decides(repo
 def test_interleaved_jobs_are_rejected_with_the_option_that_selects_one(report):
     lines = []
     for i in range(1, 41):
-        lines.append(f"a: step {2 * i + 9} loss 2 dt 1s")
-        lines.append(f"b: step {2 * i} loss 2 dt 3s")
+        lines.append(f"a: iter {2 * i + 9}: loss 2, time 1000ms")
+        lines.append(f"b: iter {2 * i}: loss 2, time 3000ms")
     with pytest.raises(UserError, match="several jobs.*--pattern"):
         report(lines)
-    pattern = r"b: step (?P<step>\d+).* dt (?P<step_seconds>\d+)"
+    pattern = r"b: iter (?P<step>\d+).* time (?P<step_ms>\d+)"
     assert report(lines, "--pattern", pattern)[0]["median_seconds"] == 3

@@ -3,19 +3,13 @@
 A *launch* is a start of training from the first step, and not from a checkpoint.
 """
 
-from dataclasses import replace
-
 import numpy as np
 
 from jaxlab.health.detectors.step_times.times import slice_times
-from jaxlab.health.offline.analysis.findings import MIN_RISE, MIN_ROWS, locate_findings
+from jaxlab.health.offline.analysis.findings import locate_findings
 from jaxlab.health.offline.analysis.recurring import Stalls, find_stalls
 from jaxlab.health.offline.analysis.summary import summarize_trace
 from jaxlab.health.offline.records import Located, Report, Trace
-from jaxlab.system.durations import format_seconds
-
-FAST_START = 1.15
-"""The median epoch over the first ones, from which it is noted, as for a slowdown."""
 
 
 def analyze_trace(trace: Trace) -> Report:
@@ -23,7 +17,6 @@ def analyze_trace(trace: Trace) -> Report:
     all_series = []
     all_others = []
     findings = []
-    notes = [*trace.notes]
     for index, steps in enumerate(trace.slice_launches()):
         launch = slice_times(trace.times, steps)
         resolution = trace.launches[index].resolution
@@ -34,10 +27,6 @@ def analyze_trace(trace: Trace) -> Report:
             continue
         prefix = f"in launch {index + 1}, " if len(trace.launches) > 1 else ""
         located = locate_findings(launch, series, trace.is_profile, resolution)
-        has_rise = any(x.finding.kind in MIN_RISE for x in located)
-        if trace.unit == "epoch" and not has_rise:
-            if note := _describe_fast_start(launch.seconds):
-                notes.append(prefix + note)
         for finding, start, end in located:
             finding = finding._replace(message=f"{prefix}{finding}")
             findings.append(Located(finding, steps.start + start, steps.start + end))
@@ -47,19 +36,4 @@ def analyze_trace(trace: Trace) -> Report:
     )
     all_series.sort(key=lambda stalls: -stalls.lost.sum())
     findings.sort(key=lambda entry: -entry.finding.seconds_lost)
-    trace = replace(trace, notes=tuple(notes))
     return Report(summarize_trace(trace, all_series, other_stalls), tuple(findings))
-
-
-def _describe_fast_start(seconds: np.ndarray) -> str | None:
-    """Describes a rise after the first epochs, which detectors take for start-up."""
-    first = float(np.median(seconds[:MIN_ROWS]))
-    usual = float(np.median(seconds))
-    if usual <= FAST_START * first:
-        return None
-    lost = float(seconds.sum()) - first * len(seconds)
-    return (
-        f"epochs slow down from {format_seconds(first)} in the first "
-        f"{MIN_ROWS} to a median of {format_seconds(usual)}, which adds "
-        f"{format_seconds(lost)}; so few are no baseline for a finding"
-    )

@@ -2,7 +2,5 @@
 
 `formats` parses a file into `Rows`, and `steps` turns those into a `Trace`.
 
-The thresholds here are rules of thumb about what trainers print, and changing one
-changes how existing logs are read. If a log allows two readings, add no further rule:
-write a note or an error that names the option which decides.
+A new trainer gets a row in `formats.text_logs.TRAINERS`. Add no rule that guesses.
 """

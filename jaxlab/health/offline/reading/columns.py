@@ -29,6 +29,7 @@ _NAMES: dict[Role, tuple[str, ...]] = {
         "(?:current_)?steps?(?:_num)?",
         "iter(?:s|ations?|_num)?|itr",
         "it|batch_idx",
+        "wandb_step",
     ),
     "seconds": (
         f"{_STEP}_{_UNIT}",
@@ -67,13 +68,14 @@ _PATTERNS: dict[Role, list[re.Pattern]] = {
     for role, patterns in _NAMES.items()
 }
 _ITEMS = "(?:tok|toks|tokens?|samples?|examples?|images?|imgs?|words?|frames?|seqs?)"
-_THROUGHPUT = re.compile(
+THROUGHPUT = re.compile(
     f"{_PREFIX}(?:throughput_)?(?:[tswfi]ps|throughput|{_ITEMS}_(?:per_)?(?:s|sec|second))"
     "(?:_per_(?:gpu|device))?"
 )
-_LOSS_PART = re.compile(r"train(?:ing)?_\w+_loss")
 _OWN = re.compile(r"own_seconds_rank_?(\d+)")
-EVALUATION = r"(?:eval|evaluat[a-z]+|val|vali|valid|validat[a-z]+|test|testing)"
+EVALUATION = re.compile(
+    r"(?i)(?<![a-z])(?:eval(?:uat[a-z]+)?|val|valid(?:at[a-z]+)?|test(?:ing)?)(?![a-z])"
+)
 
 
 @functools.lru_cache(4096)
@@ -83,6 +85,8 @@ def normalize_name(cell: str) -> str:
     name = name.rpartition(" - ")[2]  # W&B's exports put the run's name first
     if name == "time/step":  # unlike `time_step`, which is a counter in RL
         return "time_per_step"
+    if name == "_step":  # it counts rows, so any other step is preferred
+        return "wandb_step"
     name = re.sub(rf"({_STEP}s?) ?/ ?(s|sec|second)$", r"\1_per_s", name)
     # A byte that was no UTF-8 is a letter, so that the unit µs does not become s.
     return re.sub(r"(?:[^\w\ufffd]|_)+", "_", name).strip("_")
@@ -98,16 +102,6 @@ def find_role(column: str) -> tuple[Role, int] | None:
     return None
 
 
-def is_in_ms(column: str) -> bool:
-    """Returns whether a name states milliseconds as its unit."""
-    return "ms" in column.split("_")
-
-
-def is_throughput(column: str) -> bool:
-    """Returns whether a name is that of a rate of tokens or the like, not of steps."""
-    return bool(_THROUGHPUT.fullmatch(column))
-
-
 def choose_columns(header: Sequence[str]) -> Columns:
     """Returns the column for each role; none if there are no step times."""
     fitting = [(role, column) for column in header if (role := find_role(column))]
@@ -116,10 +110,8 @@ def choose_columns(header: Sequence[str]) -> Columns:
         chosen.setdefault(role, column)
     if chosen.keys() & {"seconds", "clock", "either"}:
         chosen.pop("rate", None)
-    elif throughput := next(filter(is_throughput, header), None):
+    elif throughput := next(filter(THROUGHPUT.fullmatch, header), None):
         chosen.setdefault("rate", throughput)
-    if part := next(filter(_LOSS_PART.fullmatch, header), None):
-        chosen.setdefault("loss", part)
     has_counter = chosen.keys() & {"step", "epoch"}
     has_time = chosen.keys() & {"clock", "either", "rate"}
     if "seconds" not in chosen and not (has_counter and has_time):
@@ -138,8 +130,6 @@ def check_header(header: Sequence[str], chosen: Columns, ledger: Ledger) -> None
     for column in chosen.values():
         if header.count(column) > 1:
             raise UserError(f"{ledger.name} has the column {column} twice; remove one")
-    if "loss" in chosen and not find_role(chosen["loss"]):
-        ledger.note(f"there is no total loss, so {chosen['loss']} is read")
     used = set(chosen.values())
     if unused := [column for column in header if column and column not in used]:
         ledger.note(f"unused columns: {format_list(unused, 8)}")
@@ -150,7 +140,7 @@ def explain_missing_times(name: str, fields: Sequence[str]) -> UserError:
     shown = [field[:30] for field in fields if field]
     found = f" (it has {format_list(shown, 12)})" if shown else ""
     return UserError(
-        f"{name} has no step times: no column step_seconds or the like, and no step "
-        f"with a duration or a time stamp{found}; log one of them or, if a text log "
-        "has them in another form, pass --pattern"
+        f"{name} has no step times: no column step_seconds or the like{found}, and no "
+        "lines of a known trainer; for lines such as 'step 12, time 0.31', pass "
+        r"--pattern 'step (?P<step>\d+).* time (?P<step_seconds>[\d.]+)'"
     )

@@ -1,7 +1,5 @@
 """Collects the notes and the skipped lines while a log is read."""
 
-import numpy as np
-
 from jaxlab.health.offline.records import LineCounts, LineUnit, Skipped
 
 
@@ -12,29 +10,23 @@ class Ledger:
         self.name = name
         """The source's name in errors."""
         self.unit: LineUnit = unit
-        self._notes: list[str] = []
+        self.total = 0
+        """The number of lines or records in the source."""
+        self.notes: list[str] = []
         self._skipped: dict[str, Skipped] = {}
-
-    @property
-    def notes(self) -> tuple[str, ...]:
-        """The notes so far."""
-        return tuple(self._notes)
 
     def note(self, text: str) -> None:
         """Records an assumption that the user should check."""
-        self._notes.append(text)
+        self.notes.append(text)
 
-    def skip(self, reason: str, numbers: np.ndarray) -> None:
-        """Counts the lines with these numbers as skipped."""
-        if not len(numbers):
-            return
-        first = int(numbers.min())
+    def skip(self, reason: str, first: int, count: int = 1) -> None:
+        """Counts lines as skipped; `first` is the number of the first of them."""
         before = self._skipped.get(reason, Skipped(reason, 0, first))
-        count = before.count + len(numbers)
+        count += before.count
         self._skipped[reason] = Skipped(reason, count, min(before.first, first))
 
-    def count_lines(self, total: int) -> LineCounts:
-        """Returns the account of `total` lines, the most frequent reason first."""
+    def count_lines(self) -> LineCounts:
+        """Returns the account of all lines, the most frequent reason first."""
         reasons = sorted(self._skipped.values(), key=lambda entry: -entry.count)
         skipped = sum(entry.count for entry in reasons)
-        return LineCounts(self.unit, total - skipped, skipped, tuple(reasons))
+        return LineCounts(self.unit, self.total - skipped, skipped, tuple(reasons))

@@ -4,23 +4,13 @@ import fnmatch
 import re
 from dataclasses import replace
 
-import numpy as np
-
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.health.detectors.step_times import step_log
-from jaxlab.health.offline.reading.columns import (
-    choose_columns,
-    explain_missing_times,
-)
-from jaxlab.health.offline.reading.formats import (
-    event_logs,
-    json_logs,
-    step_csv,
-    text_logs,
-)
+from jaxlab.health.offline.reading.columns import explain_missing_times
+from jaxlab.health.offline.reading.formats import bars, event_logs, tables, text_logs
 from jaxlab.health.offline.reading.formats.lines import MAX_LINE_BYTES, TextFile
 from jaxlab.health.offline.reading.ledger import Ledger
-from jaxlab.health.offline.reading.rows import Meaning, Rows
+from jaxlab.health.offline.reading.rows import Meaning
 from jaxlab.health.offline.reading.steps.losses import count_losses
 from jaxlab.health.offline.reading.steps.trace import make_trace
 from jaxlab.health.offline.records import Trace
@@ -54,6 +44,8 @@ def load_trace(
             return _load_text(path, pattern, durations)
     except FileNotFoundError:
         raise UserError(f"{location} does not exist") from None
+    except RecursionError:
+        raise UserError(f"{location} nests JSON too deeply; write flat rows") from None
     except OSError as error:
         raise UserError(f"cannot read {location}: {error.strerror or error}") from None
     if durations is not None:
@@ -118,32 +110,15 @@ def _load_profiles(files: list[AnyPath]) -> Trace:
 def _load_text(
     path: AnyPath, pattern: str | None = None, durations: Meaning | None = None
 ) -> Trace:
-    ledger = Ledger(str(path))
-    return make_trace(_read_rows(TextFile(path), pattern, ledger), durations, ledger)
-
-
-def _read_rows(file: TextFile, pattern: str | None, ledger: Ledger) -> Rows:
-    """Reads a JSON document, JSON Lines, a CSV file or a text log, in that order."""
+    file = TextFile(path)
     if pattern is not None:
-        return text_logs.read_with_pattern(file, pattern, ledger)
-    if (rows := json_logs.read_document(file, ledger)) is not None:
-        return rows
-    schema = json_logs.sample_schema(file)
-    # A single object among other lines is a config above a table or a log.
-    is_json = schema.records > 1 or file.line_count <= 2
-    if is_json and choose_columns([*schema.paths]):
-        return json_logs.read_json_lines(file, schema, ledger)
-    if header := step_csv.find_header(file):
-        return step_csv.read_csv(file, header, ledger)
-    if layout := text_logs.find_layout(file, ledger):
-        return text_logs.read_text_log(file, layout, ledger)
-    if file.path.name == METRICS_FILE:  # a run may have timed only its first step
-        all_values = json_logs.sample_schema(file, min_count=1)
-        if "waited" in choose_columns([*all_values.paths]):
-            return json_logs.read_json_lines(file, all_values, ledger)
-    fields = [*schema.paths] if is_json else []
-    fields = fields or step_csv.list_columns(file) or text_logs.list_fields(file)
-    raise explain_missing_times(ledger.name, fields)
+        rows = text_logs.read_with_pattern(file, pattern)
+        return make_trace(rows, durations, file.ledger)
+    readers = tables.read_json, tables.read_csv, text_logs.read_trainer, bars.read_bars
+    for read in readers:
+        if (rows := read(file)) is not None:
+            return make_trace(rows, durations, file.ledger)
+    raise explain_missing_times(str(path), [])
 
 
 def _is_step_log(path: AnyPath) -> bool:
@@ -156,14 +131,15 @@ def _is_step_log(path: AnyPath) -> bool:
 def _load_step_log(folder: AnyPath) -> Trace:
     """Reads a monitor's log, and counts the lines that a crash has torn."""
     times = step_log.read_times(folder)
-    is_torn = []
+    ledger = Ledger(str(folder))
     for path in sorted(folder.glob(step_log.FILE_PATTERN), key=str):
         with path.open("rb") as file:
-            is_torn += [not re.search(rb"(null|\])\}\s*$", x[-16:]) for x in file]
-    ledger = Ledger(str(folder))
-    ledger.skip("torn by a crash", 1 + np.flatnonzero(is_torn))
+            for line in file:
+                ledger.total += 1
+                if not re.search(rb"(null|\])\}\s*$", line[-16:]):
+                    ledger.skip("torn by a crash", ledger.total)
     losses = count_losses(times.loss, times.steps)
-    return Trace(times, losses=losses, lines=ledger.count_lines(len(is_torn)))
+    return Trace(times, losses=losses, lines=ledger.count_lines())
 
 
 def _load_events(files: list[AnyPath]) -> Trace:

@@ -6,14 +6,11 @@ import re
 import numpy as np
 
 from jaxlab.errors import UserError
-from jaxlab.health.offline.reading.columns import find_role, normalize_name
+from jaxlab.health.offline.reading.columns import EVALUATION, find_role, normalize_name
 from jaxlab.health.offline.reading.ledger import Ledger
-from jaxlab.health.offline.reading.rows import Rows, Source
+from jaxlab.health.offline.reading.rows import Rows
 from jaxlab.storage import AnyPath
 from jaxlab.storage.event_files import read_scalars
-
-_EVALUATION = re.compile(r"(eval(uation)?|val(id|idation)?|test)(?![a-z])", re.I)
-_EVALUATION_TAG = re.compile(f"(?<![a-z]){_EVALUATION.pattern}", re.I)
 
 Series = dict[str, np.ndarray]
 """float[points, 3] by tag: the wall time, the step and the value."""
@@ -29,7 +26,7 @@ def read_run(files: list[AnyPath]) -> tuple[str, Series]:
     for file in files:
         for tag, *point in read_scalars(file):
             runs.setdefault(str(file.parent), {}).setdefault(tag, []).append(point)
-    names = [x for x in runs if not _EVALUATION.match(os.path.basename(x))] or [*runs]
+    names = [x for x in runs if not EVALUATION.match(os.path.basename(x))] or [*runs]
     if not names:
         raise UserError(f"{files[0]} has no step times, because it has no scalars")
     if len(names) > 1:
@@ -44,7 +41,7 @@ def choose_rows(series: Series, ledger: Ledger) -> Rows:
     def rank_tag(tag: str) -> tuple:
         # Megatron also logs each scalar against the number of samples.
         steps = np.unique(series[tag][:, 1])
-        is_evaluation = bool(_EVALUATION_TAG.search(tag))
+        is_evaluation = bool(EVALUATION.search(tag))
         return is_evaluation, -len(steps), _rank_loss_tag(tag), steps[-1]
 
     tag = min(series, key=rank_tag)
@@ -56,9 +53,10 @@ def choose_rows(series: Series, ledger: Ledger) -> Rows:
         loss = _align_losses(series[loss_tag], clock, step)
         if loss_tag != tag:
             ledger.note(f"{loss_tag} is read as the loss")
-    clock_name = f"the wall time of {tag} in {ledger.name}"
-    source = Source({"step": "step", "clock": clock_name}, len(step))
-    return Rows(source, 1.0 + np.arange(len(step)), step, clock=clock, loss=loss)
+    name = f"the wall time of {tag} in {ledger.name}"
+    ledger.total = len(step)
+    line = 1.0 + np.arange(len(step))
+    return Rows({"step": "step", "clock": name}, line, step, clock=clock, loss=loss)
 
 
 def _rank_loss_tag(tag: str) -> int:

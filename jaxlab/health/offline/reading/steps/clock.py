@@ -56,7 +56,7 @@ def note_downtime(rows: Rows, ledger: Ledger) -> None:
 def keep_usable_stamps(rows: Rows, ledger: Ledger) -> Rows:
     """Keeps the rows whose time stamps are far enough apart to give a step time."""
     assert rows.clock is not None
-    ledger.note(f"{rows.source.columns['clock']} is read as a clock")
+    ledger.note(f"{rows.columns['clock']} is read as a clock")
     is_missing_r = np.isnan(rows.clock)
     gap_r = np.diff(rows.clock[~is_missing_r]).clip(0)
     rows = rows.drop(is_missing_r, "without a time", ledger)
@@ -113,4 +113,4 @@ def measure_clock(rows: Rows, ledger: Ledger) -> tuple[Rows, Spans | None]:
     if (interval := int(np.median(count_r))) > 1:
         ledger.note(f"a row is the mean of about {interval:,} steps")
     tick = 1.0 if has_whole_seconds(rows) else 0.0
-    return rows, divide_rows(mean_r, count_r, int(count_r.max()), "mean", tick)
+    return rows, divide_rows(mean_r, count_r, "mean", tick)

@@ -35,35 +35,24 @@ class Spans(NamedTuple):
     stalls_last: bool = False
     """Whether that is the row's own step, and not the first after the row before."""
 
-    @property
-    def total(self) -> np.ndarray:
-        """The seconds of all of them."""
-        return self.steps * self.usual + self.extra
-
 
 def divide_rows(
-    value_r: np.ndarray,
-    count_r: np.ndarray,
-    interval: np.ndarray | int,
-    meaning: Meaning,
-    tick: float = 0.0,
+    value_r: np.ndarray, count_r: np.ndarray, meaning: Meaning, tick: float = 0.0
 ) -> Spans:
     """Returns the spans, in which a brief excess over the neighbors is a stall.
 
     Args:
         value_r: the durations.
         count_r: the number of steps that each row stands for.
-        interval: the most steps that a duration has measured.
         meaning: the steps that a duration covers.
         tick: the clock's resolution. An excess within its rounding is no stall.
     """
     if count_r.max() == 1:
         return Spans(count_r, value_r, np.zeros(len(value_r)))
-    measured_r = np.minimum(count_r, interval)
     if meaning == "total":
-        value_r = value_r / measured_r
+        value_r = value_r / count_r
     # A row of one step among longer ones is an epoch's first, which sets no level.
-    is_level_r = (count_r > 1) | (interval <= 2) | (tick > 0)
+    is_level_r = (count_r > 1) | (count_r.mean() <= 2) | (tick > 0)
     levels = value_r[is_level_r] + tick / count_r[is_level_r] / 2
     narrow = _remove_peaks(levels, LEVEL_ROWS)
     wide = _remove_peaks(levels, HIGH_LEVEL_ROWS)
@@ -71,9 +60,9 @@ def divide_rows(
     usual_r = levels[(np.cumsum(is_level_r) - 1).clip(0)]
     is_stall_r = value_r > STALL_RATIO * usual_r + 2 * tick / count_r
     usual_r = np.where(is_stall_r, usual_r, value_r)
-    if meaning in ("sample", "running"):
+    if meaning == "sample":
         return Spans(count_r, usual_r, value_r - usual_r, stalls_last=True)
-    return Spans(count_r, usual_r, measured_r * (value_r - usual_r))
+    return Spans(count_r, usual_r, count_r * (value_r - usual_r))
 
 
 def _remove_peaks(values: np.ndarray, width: int) -> np.ndarray:

@@ -11,10 +11,8 @@ from jaxlab.errors import ConfigError, UserError
 from jaxlab.health.detectors.step_times.times import StepTimes
 from jaxlab.health.offline.reading.ledger import Ledger
 from jaxlab.health.offline.reading.rows import Meaning, Rows
-from jaxlab.health.offline.reading.steps import clock, counters, epochs, units
+from jaxlab.health.offline.reading.steps import clock, counters, epochs, losses, units
 from jaxlab.health.offline.reading.steps.durations import measure_durations
-from jaxlab.health.offline.reading.steps.losses import place_losses, read_losses
-from jaxlab.health.offline.reading.steps.running_means import undo_running_mean
 from jaxlab.health.offline.reading.steps.spans import Spans
 from jaxlab.health.offline.records import Launch, Trace
 
@@ -26,83 +24,60 @@ def make_trace(rows: Rows, requested: Meaning | None, ledger: Ledger) -> Trace:
     """Returns the step times in a log's rows.
 
     Args:
-        rows: the rows. Each version of them is freed once the next one exists, so the
-            caller should keep no reference to those of a long log.
+        rows: the rows.
         requested: the value of `--durations`.
         ledger: receives the notes and the skipped lines.
 
     Raises:
         UserError: no row has a time, or the rows are not those of one job.
     """
-    rows = units.convert_to_seconds(rows)
     rows = units.invert_rate(rows, ledger)
     rows = units.check_clock(rows, ledger)
     rows = units.resolve_either(rows, ledger)
-    if not requested:
-        rows = epochs.convert_samples(rows, ledger)
 
     # Leave one row for each logged step, so that the step goes back only at a restart.
-    rows = counters.drop_marked_evaluations(rows, ledger)
+    if rows.mode is not None:
+        rows = rows.drop(rows.mode > 0, "of evaluations", ledger)
     rows = counters.keep_one_rank(rows, ledger)
     rows = counters.number_rows(rows, ledger)
     rows = rows.drop(np.isnan(rows.step), "without a step", ledger)
-    rows = counters.drop_unmarked_evaluations(rows, ledger)
     rows = epochs.number_through_epochs(rows, ledger)
-    rows = epochs.keep_epoch_ends(rows, ledger)
     rows = counters.merge_repeats(rows, ledger)
-    rows = counters.drop_unnamed_ranks(rows, ledger)
-    rows = counters.drop_strays(rows, ledger)
-    counters.check_one_job(rows, ledger)
+    rows = counters.keep_one_job(rows, ledger)
 
-    # A loss counts even if its row has no time.
-    losses, loss_counts = read_losses(rows, ledger)
-    rows = replace(rows, loss=None, nans=None)
-    rows = _drop_untimed(rows, requested, ledger)
-    if not requested:
-        rows = undo_running_mean(rows, ledger)
-    rows = replace(rows, batch=None)
+    logged = losses.read_losses(rows, ledger)  # they count even without a time
+    if rows.seconds is not None:
+        rows = rows.drop(~(rows.seconds > 0), "without a time", ledger)
+    elif requested:
+        raise ConfigError(
+            f"--durations {requested} does not apply to {ledger.name}, which "
+            "has a clock and no durations; leave it out"
+        )
     launch_lines = rows.line[counters.find_relaunches(rows.step)]
 
     spans = None
     if len(rows) and rows.seconds is not None:
         rows, spans = measure_durations(rows, requested, ledger)
-    rows = replace(rows, seconds=None)
     if len(rows) and spans is None:
         rows = clock.keep_usable_stamps(rows, ledger)
         rows, spans = clock.measure_clock(rows, ledger)
     if spans is None:
         raise UserError(f"{ledger.name} has no row with a positive step time")
-    rows = replace(rows, clock=None)
 
-    is_merged = float(spans.steps.sum(dtype=float)) > max(MAX_STEPS, len(rows))
-    if is_merged:
+    if spans.steps.sum(dtype=float) > max(MAX_STEPS, len(rows)):
         ledger.note(f"there are over {MAX_STEPS:,} steps, so each row is one")
         rows, spans = _merge_steps(rows, spans)
-    launches = _locate_launches(rows, spans, launch_lines)
-    loss_t = None if losses is None else place_losses(losses, rows, spans, is_merged)
-    del losses  # they may hold on to earlier versions of the columns
+    loss_t = losses.place_losses(logged, rows, spans)
     return Trace(
         times=_expand_rows(rows, spans, loss_t),
-        launches=launches,
+        launches=_locate_launches(rows, spans, launch_lines),
         unit=rows.unit,
         epochs=rows.epochs,
-        losses=loss_counts,
-        lines=ledger.count_lines(rows.source.line_count),
-        notes=ledger.notes,
+        losses=losses.count_losses(logged.loss, logged.step),
+        lines=ledger.count_lines(),
+        notes=tuple(ledger.notes),
         is_relative=rows.is_relative,
     )
-
-
-def _drop_untimed(rows: Rows, requested: Meaning | None, ledger: Ledger) -> Rows:
-    if rows.seconds is not None:
-        return rows.drop(~(rows.seconds > 0), "without a time", ledger)
-    if requested:
-        raise ConfigError(
-            f"--durations {requested} does not apply to {ledger.name}, which "
-            "has a clock and no durations; leave it out"
-        )
-    assert rows.clock is not None
-    return rows.drop(np.isnan(rows.clock), "without a time", ledger)
 
 
 def _merge_steps(rows: Rows, spans: Spans) -> tuple[Rows, Spans]:
