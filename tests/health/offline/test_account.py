@@ -226,6 +226,11 @@ def test_data_time_explains_a_slowdown(report, name):
     assert finding["seconds_lost"] == summary["seconds_by_cause"]["input"] == 200
 
 
+def test_wait_that_exceeds_the_duration_is_added_to_it(report):
+    summary, _ = report(format_table(step_time=[1] * 20, data_time=[3] * 20))
+    assert (summary["seconds"], summary["seconds_by_cause"]["input"]) == (80, 60)
+
+
 def test_drift_after_a_slowdown_counts_once():
     seconds = np.concatenate([np.ones(500), np.full(300, 2), np.linspace(2, 3, 1200)])
     findings = locate(StepTimes(np.arange(2000), seconds))

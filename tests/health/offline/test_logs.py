@@ -56,6 +56,7 @@ LOGS = {
     "dt as a date": ("step,dt", "{step},{date}"),
     "time_step as a counter": ("step,time_step,timestamp", "{step},{step},{unix}"),
     "spreadsheet": ("step,date", "{step},{days}"),
+    "spreadsheet's stamps": ("step,timestamp", "{step},{days}"),
     "Unix ms": ("", '{{"step": {step}, "timestamp": {unix_ms}}}'),
     "W&B": ("", '{{"_step": 0, "train/global_step": {step}, "_timestamp": {unix}}}'),
     "nested": ("{}", '{{"step": {step}, "perf": {{"step_time_ms": {ms}}}}}'),

@@ -176,6 +176,13 @@ def test_other_trainers_need_a_pattern(report, name):
     check_run(*report(print_run(*templates), "--pattern", pattern))
 
 
+@pytest.mark.parametrize("title", ["", "Generating train split: "])
+def test_bar_before_an_unknown_trainer_is_not_training(report, title):
+    bars = [f"{title}{i:3}%|#  | {i}/99 [00:{i:02}<00:10, 1.0it/s]" for i in range(50)]
+    with pytest.raises(UserError, match="no lines of a known trainer"):
+        report([*bars, *print_run(*OTHERS["timm"][1:])])
+
+
 def test_pattern_in_the_error_reads_the_line_in_the_error(report):
     with pytest.raises(UserError) as error:
         report(["hello"])

@@ -21,8 +21,7 @@ Meaning = Literal["sample", "mean", "total"]
 class Rows:
     """A table of float[r] columns, with times in seconds.
 
-    A column is None if the log lacks it, or once it has been used up. A value is NaN if
-    its row lacks it.
+    A column is None if the log lacks it. A value is NaN if its row lacks it.
     """
 
     columns: Columns

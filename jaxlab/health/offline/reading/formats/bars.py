@@ -27,7 +27,7 @@ _BAR = re.compile(
 )
 _TITLE = re.compile(r"(?:.*[\]>]:| *\d+: )?+(.*?): +\d+(?:%\||it )")
 """Its group is the text between a launcher's labels and the bar."""
-_TRAINING = re.compile(r"(?i)epoch|train|step|iter|loss")
+_TRAINING = re.compile(r"(?i)epoch|train(?! split)|step|iter|loss")
 _EPOCH = re.compile(r"(?i)epoch\W{0,3}(?P<epoch>\d+)")
 _LOSS = re.compile(rf"(?i)(?<![\w/])(?<!val )(?:train.)?loss(?:_step)?[=: ]+{LOSS}")
 _LONE_LOSS = re.compile(rf"\{{'loss': '?{LOSS}")
@@ -58,7 +58,11 @@ def read_bars(file: TextFile) -> Rows | None:
     rows = rows.drop(is_other_r, "of other progress bars", ledger)
     if _has_several_bars(rows):
         rows = _keep_first_bar(rows, ledger)
-    return _number_epochs(_attach_losses(rows, lone_losses))
+    rows = _attach_losses(rows, lone_losses)
+    assert rows.loss is not None
+    if np.isnan(rows.loss).all() and ledger.total - rows.line[-1] > len(rows):
+        return None  # it precedes the lines of an unknown trainer, as a download does
+    return _number_epochs(rows)
 
 
 def _list_drawings(file: TextFile) -> Iterator[Record]:
@@ -158,9 +162,8 @@ def _number_runs(step_r: np.ndarray, seconds_r: np.ndarray) -> np.ndarray:
 def _is_in_brief_run(step_r: np.ndarray, run_r: np.ndarray) -> np.ndarray:
     """Marks the runs that are only the first buffer of one rank."""
     lags = -np.diff(step_r)[np.diff(run_r) == 0]
-    runs, index_r = np.unique(run_r, return_inverse=True)
-    lowest = np.full(len(runs), np.inf)
-    highest = np.full(len(runs), -np.inf)
-    np.minimum.at(lowest, index_r, step_r)
-    np.maximum.at(highest, index_r, step_r)
-    return (highest - lowest <= lags.max(initial=0))[index_r]
+    lowest = np.full(run_r.max() + 1, np.inf)
+    highest = np.full(run_r.max() + 1, -np.inf)
+    np.minimum.at(lowest, run_r, step_r)
+    np.maximum.at(highest, run_r, step_r)
+    return (highest - lowest <= lags.max(initial=0))[run_r]

@@ -18,8 +18,7 @@ from jaxlab.system import parsing
 
 SAMPLE_RECORDS = 5000  # from which the decimal mark and JSON's columns are chosen
 _MISSING = {"", "-", "–", "—", "na", "n/a", "#n/a", "null", "none"}
-_MAX_VALUE = 1e15  # float64 counts exactly up to about here
-_MAX_CLOCK = 1e19  # Unix time in nanoseconds is below this
+_MAX_VALUE = 2**62  # steps become int64; Unix time in nanoseconds is below this
 _TIMES = ("seconds", "clock", "either", "input")
 _UNITS = {"us": 1e-6, "µs": 1e-6, "μs": 1e-6, "ms": 1e-3, "s": 1, "m": 60, "h": 3600}
 _QUANTITY = r"(\d+(?:\.\d+)?) ?(ms|[uµμ]s|s|m|h)(?:ec|in|r|our|econd|inute)?s? ?"
@@ -76,7 +75,7 @@ def _parse_cell(cell: Any, role: Role, name: str, decimal: str) -> float:
     value = float(text if is_plain else parsing.parse_number(text, decimal))
     if role == "loss":
         return value if math.isfinite(value) else math.inf
-    if value < 0 or value > (_MAX_CLOCK if role in ("clock", "either") else _MAX_VALUE):
+    if value < 0 or value > _MAX_VALUE:
         raise ValueError("that is no duration or count")
     if role == "step" and value % 1 > 0:
         raise ValueError("that is no whole number")
@@ -87,8 +86,6 @@ def _find_unit(value: float, name: str) -> float:
     """Returns a number's unit in seconds; that of a date shows in its size."""
     if value > 1e12:  # Unix time in ms, us or ns
         return 1e3 ** (3 - math.log10(value) // 3)
-    if name.startswith("date") and value < 1e5:  # a spreadsheet's days since 1900
-        return 86400.0
     return 1e-3 if "ms" in name.split("_") else 1.0
 
 

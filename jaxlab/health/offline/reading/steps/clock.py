@@ -57,9 +57,8 @@ def keep_usable_stamps(rows: Rows, ledger: Ledger) -> Rows:
     """Keeps the rows whose time stamps are far enough apart to give a step time."""
     assert rows.clock is not None
     ledger.note(f"{rows.columns['clock']} is read as a clock")
-    is_missing_r = np.isnan(rows.clock)
-    gap_r = np.diff(rows.clock[~is_missing_r]).clip(0)
-    rows = rows.drop(is_missing_r, "without a time", ledger)
+    gap_r = np.diff(rows.clock[np.isfinite(rows.clock)]).clip(0)
+    rows = rows.drop(np.isnan(rows.clock), "without a time", ledger)
     note_downtime(rows, ledger)
     if not gap_r.any():
         return rows

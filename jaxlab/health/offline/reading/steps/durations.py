@@ -14,11 +14,8 @@ from jaxlab.health.offline.reading.steps.spans import Spans, divide_rows
 
 TOLERANCE = 0.05
 """The fraction by which durations may miss the clock. No finding is smaller."""
-_DESCRIPTIONS: dict[Meaning, str] = {
-    "sample": "the duration of the logged step alone",
-    "mean": "the mean of the steps since the row before",
-    "total": "the total of the steps since the row before",
-}
+MAX_LONG_WAITS = 0.1
+"""If the wait for data exceeds the duration in more rows, it is no part of it."""
 
 
 def measure_durations(
@@ -35,7 +32,11 @@ def measure_durations(
     if rows.own and count_r.max() > 1:
         ledger.note("rows with times by rank are samples, so each is one step")
         count_r = np.ones_like(count_r)
-    spans = divide_rows(rows.seconds, count_r, meaning)
+    seconds_r = rows.seconds
+    if rows.input is not None and np.mean(rows.input > seconds_r) > MAX_LONG_WAITS:
+        ledger.note(f"the wait for data exceeds {name}, so it is added to it")
+        seconds_r = seconds_r + np.nan_to_num(rows.input)
+    spans = divide_rows(seconds_r, count_r, meaning)
     input_r = rows.input if rows.waited is None else rows.waited / count_r
     if input_r is not None:
         waits = divide_rows(np.nan_to_num(input_r), count_r, meaning)
@@ -48,8 +49,8 @@ def measure_durations(
         clock.note_downtime(rows, ledger)
     if (interval := int(np.median(count_r))) > 1:
         ledger.note(
-            f"a row stands for about {interval:,} steps, and {name} is read as "
-            f"{_DESCRIPTIONS[meaning]}; --durations changes this"
+            f"a row stands for about {interval:,} steps, and {name} is read as a "
+            f"{meaning} of them; --durations changes this"
         )
     elif name not in ("step_seconds", "step_ms"):  # these leave no doubt
         ledger.note(f"{name} is read as the duration of one {rows.unit}")

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from jaxlab.health.offline.reading.columns import THROUGHPUT, Columns
+from jaxlab.health.offline.reading.columns import THROUGHPUT
 from jaxlab.health.offline.reading.ledger import Ledger
 from jaxlab.health.offline.reading.rows import Rows
 
@@ -38,8 +38,8 @@ def invert_rate(rows: Rows, ledger: Ledger) -> Rows:
             f"{name} gives no seconds, so times are multiples of the "
             "median step, and all steps are taken to be of one size"
         )
-    columns: Columns = {**rows.columns, "seconds": f"the inverse of {name}"}
-    return replace(rows, columns=columns, rate=None, seconds=seconds_r, meaning="mean")
+    columns = {**rows.columns, "seconds": f"the inverse of {name}"}
+    return replace(rows, columns=columns, seconds=seconds_r, meaning="mean")
 
 
 def check_clock(rows: Rows, ledger: Ledger) -> Rows:
@@ -53,8 +53,10 @@ def check_clock(rows: Rows, ledger: Ledger) -> Rows:
         return rows
     name = rows.columns["clock"]
     clock_r = rows.clock
-    if "stamp" in name and np.nanmax(clock_r, initial=0) < DAY_S:
-        is_known_r = np.isfinite(clock_r)
+    is_known_r = np.isfinite(clock_r)
+    if ("stamp" in name or "date" in name) and _are_days(clock_r[is_known_r]):
+        clock_r = clock_r * DAY_S
+    elif "stamp" in name and np.nanmax(clock_r, initial=0) < DAY_S:
         clock_r = clock_r.copy()
         clock_r[is_known_r] = np.unwrap(clock_r[is_known_r], period=DAY_S)
     has_other_time = rows.seconds is not None or rows.either is not None
@@ -62,6 +64,12 @@ def check_clock(rows: Rows, ledger: Ledger) -> Rows:
         ledger.note(f"{name} is no usable clock")
         return replace(rows, clock=None)
     return replace(rows, clock=clock_r)
+
+
+def _are_days(x: np.ndarray) -> bool:
+    """Returns whether stamps are a spreadsheet's dates, in the years 2009 to 2064."""
+    # As seconds, such gaps would be an unlikely 10 ms.
+    return len(x) > 1 and 4e4 < x.max() < 6e4 and 0 < np.median(np.diff(x)) < 0.01
 
 
 def resolve_either(rows: Rows, ledger: Ledger) -> Rows:
@@ -72,14 +80,11 @@ def resolve_either(rows: Rows, ledger: Ledger) -> Rows:
     lowest = np.nanmin(rows.either, initial=np.inf)
     has_grown = np.nanmax(rows.either, initial=0) > MIN_CLOCK_GROWTH * lowest
     is_clock = _rises(rows.either, rows.step) and (has_grown or lowest > MAX_DURATION_S)
-    if is_clock and rows.clock is None:
-        columns: Columns = {**rows.columns, "clock": name}
-        return replace(rows, columns=columns, either=None, clock=rows.either)
-    if not is_clock and rows.seconds is None:
-        columns: Columns = {**rows.columns, "seconds": name}
-        return replace(rows, columns=columns, either=None, seconds=rows.either)
-    ledger.note(f"{name} is unused")
-    return replace(rows, either=None)
+    role = "clock" if is_clock else "seconds"
+    if getattr(rows, role) is not None:
+        ledger.note(f"{name} is unused")
+        return rows
+    return replace(rows, columns={**rows.columns, role: name}, **{role: rows.either})
 
 
 def _rises(x_r: np.ndarray, step_r: np.ndarray) -> bool:
