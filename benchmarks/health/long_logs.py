@@ -108,7 +108,7 @@ def main() -> None:
         with path.open("wb") as file:
             file.writelines(b"x" * 10**6 for _ in range(320))
         results["one_line"] = measure_command(path)
-    print_report(results, "pyarrow")
+    print_report(results)
 
 
 if __name__ == "__main__":

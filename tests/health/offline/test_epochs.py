@@ -36,6 +36,12 @@ def test_only_a_finished_bar_is_an_epoch(report, last, epochs, launches):
     assert (summary["epochs"], summary["launches"], findings) == (epochs, launches, [])
 
 
+def test_bar_that_is_drawn_twice_a_step_keeps_its_clock(report):
+    bar = " 5%|#  | {}/100 [00:{:02}<10:00, 2.0it/s, loss=2]"
+    lines = [bar.format(i, (i + j) // 2) for i in range(101) for j in (0, 1)]
+    assert report(lines)[0]["seconds"] == 50
+
+
 def test_steps_that_a_jump_skips_are_not_counted(report):
     rows = [f"{i},1" for i in (*range(10, 101, 10), *range(5010, 5101, 10))]
     assert report(["step,step_time", *rows])[0]["seconds"] == 200
