@@ -150,7 +150,7 @@ def check_complete(
         if item not in json_items:
             raise UserError(
                 f"the checkpoints in {folder} have the JSON item {item}, which the "
-                "state lacks; pass a dict of all their items as the state"
+                "state lacks; pass `save` a dict of all their items"
             )
     if template.has_custom_metadata and custom_metadata is None:
         raise UserError(

@@ -901,9 +901,11 @@ def train_adam(folder: str, steps: int) -> dict[str, Any]:
 
     state, start, save = checkpoint.resume(folder, init_adam_state())
     restored = checksum(state)
+    # `save` needs each JSON item that orbax stored.
+    items = {"notes": {"epoch": 1}} if Path(folder, "1/notes").is_dir() else {}
     for step in range(start, steps):
         state = take_adam_step(state)
-        save(step + 1, state)
+        save(step + 1, state | items)
     save.wait()
     trained = state["params"]["w"].tolist()
     return {"from": start, "restored": restored, "trained": trained}
