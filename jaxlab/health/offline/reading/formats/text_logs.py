@@ -47,7 +47,7 @@ TRAINERS: dict[str, tuple[str, Meaning]] = {
 """Each trainer's line, as `--pattern` would give it, and the meaning of its time."""
 LABEL = re.compile(r"(?:\[(?:[a-z]+|\d+,)| *)(?P<rank>\d+)(?:\]:|\]<std\w+>:|: )")
 """The rank that torchrun, `mpirun --tag-output` or `srun -l` puts before a line."""
-_STAMP = re.compile(r"(?:\d{4}[-/]\d\d[-/]\d\d[T ])?\d\d:\d\d:\d\d(?:[.,]\d+)?")
+_STAMP = re.compile(r"\d\d(?:\d\d[-/]\d\d[-/]\d\d[T ]\d\d)?:\d\d:\d\d(?:[.,]\d+)?")
 
 
 def read_trainer(file: TextFile) -> Rows | None:

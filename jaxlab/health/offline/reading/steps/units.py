@@ -69,7 +69,7 @@ def check_clock(rows: Rows, ledger: Ledger) -> Rows:
 def _are_days(x: np.ndarray) -> bool:
     """Returns whether stamps are a spreadsheet's dates, in the years 2009 to 2064."""
     # As seconds, such gaps would be an unlikely 10 ms.
-    return len(x) > 1 and 4e4 < x.max() < 6e4 and 0 < np.median(np.diff(x)) < 0.01
+    return bool(len(x) > 1 and 4e4 < x[0] < 6e4 and 0 < np.median(np.diff(x)) < 0.01)
 
 
 def resolve_either(rows: Rows, ledger: Ledger) -> Rows:
