@@ -56,6 +56,7 @@ LOGS = {
     "dt as a date": ("step,dt", "{step},{date}"),
     "time_step as a counter": ("step,time_step,timestamp", "{step},{step},{unix}"),
     "spreadsheet": ("step,date", "{step},{days}"),
+    "spreadsheet's stamps": ("step,timestamp", "{step},{days}"),
     "Unix ms": ("", '{{"step": {step}, "timestamp": {unix_ms}}}'),
     "W&B": ("", '{{"_step": 0, "train/global_step": {step}, "_timestamp": {unix}}}'),
     "nested": ("{}", '{{"step": {step}, "perf": {{"step_time_ms": {ms}}}}}'),
@@ -149,7 +150,7 @@ def test_pattern_reads_other_logs(tmp_path, capsys, more):
         ("time_step,reward\n1,2\n2,2", None, "has no step times"),
         ("it 1", None, "pass --pattern"),
         ("it 1", "(", "no regular expression"),
-        ("it 1", "it", "needs a group"),
+        ("it 1", "it", "has no step times"),
         ("it 1", "x(?P<step>1)", "no line"),
     ],
 )
