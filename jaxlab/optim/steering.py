@@ -247,7 +247,7 @@ def _observe(
 
 
 def _add_control(gradient: Any, control: Any, trust: Any) -> Any:
-    if is_absent(control):
+    if is_absent(control) or jnp.shape(gradient) != control.shape:
         return gradient
     return dtypes.add(gradient, trust * control).astype(jnp.result_type(gradient))
 

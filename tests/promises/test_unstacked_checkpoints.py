@@ -106,7 +106,7 @@ def test_a_lone_model_gets_the_first_replica(tmp_path):
 
 
 def test_gossip_state_of_jaxlab_0_4_is_migrated(tmp_path):
-    """Without `track_params`, the state has the layout of that release."""
+    """Without `track_params` and `steer`, the state has the layout of that release."""
     w = jnp.asarray(INITIAL)
 
     def start(**settings):
@@ -119,7 +119,7 @@ def test_gossip_state_of_jaxlab_0_4_is_migrated(tmp_path):
 
         return optim.replicate_state((w, tx.init(w)), 4), optim.replicate_step(step, 4)
 
-    old, old_step = start(track_params=False)
+    old, old_step = start(track_params=False, steer=False)
     assert old[1]._fields == ("count", "inner", "lag", "unsent", "replica_std")
     for batch in BATCHES[:3]:
         old = old_step(*old, *batch)

@@ -103,7 +103,7 @@ def test_drift_is_corrected_as_by_the_transform_also_around_a_skipped_step(optim
     np.testing.assert_allclose(control, expected.variates.control["w"], atol=1e-6)
     assert not np.any(strategy.resize(state, 2).opt_state.inner[0].control["w"])
     sent = strategy.count_drift_bytes(state, 20)
-    assert sent == 2 * message_bytes(params, REPLICAS, bits=1)
+    assert sent == 2 * message_bytes(params, REPLICAS, bits=1, steer=False)
 
 
 def test_optimizer_that_would_undo_the_exchanges_is_rejected():
