@@ -72,11 +72,11 @@ class Options:
     port: int = 0
     """port at which the hosts reach this machine; 0: any free port"""
     sizes: tuple[int, ...] | None = None
-    """process counts that the job may run with; a single one forbids shrinking.
-    Default: all, or for `jaxlab train` those that keep its global batch
+    """process counts that the job may run with. Default: only the requested count, or
+    for `jaxlab train` those that keep its global batch
     """
     min_processes: int = 1
-    """minimum number of processes; with fewer, the job gives up"""
+    """minimum number of processes; above 1, the job may shrink to it without --sizes"""
     connect_timeout: float = 60.0
     """seconds to wait for the hosts to connect"""
     patience: float = 30.0

@@ -13,7 +13,7 @@ from .detectors.step_times.anomalies import (
     update_findings,
 )
 from .detectors.step_times.times import Finding, StepTimes
-from .detectors.straggler import detect_slow, init_slow, update_slow
+from .detectors.straggler import init_slow, update_slow
 from .measurement.link_probe import ppermute_probe
 from .measurement.profiler import sample_profile
 from .measurement.recorder import Recorder, instrument, watch
@@ -51,7 +51,6 @@ __all__ = [
     "Window",
     "align",
     "classify_matrix",
-    "detect_slow",
     "detect_stall",
     "find_anomalies",
     "find_replica_mismatch",

@@ -213,12 +213,8 @@ class ProcessStatus(TypedDict):
     """Whether it handles requests to stop."""
     asked: bool
     """Whether it has left on such a request."""
-    saving: NotRequired[bool]
-    """Whether it is writing a save; see `node.saves`."""
-    has_saved: NotRequired[bool]
-    """Whether it has been seen to write one."""
-    has_written: NotRequired[bool]
-    """Whether it has written anything at all to storage."""
+    written: NotRequired[int]
+    """The bytes that it has written to files."""
     is_unjoined: NotRequired[bool]
     """Whether it has imported JAX, but never called `jax.distributed.initialize`."""
     unread: NotRequired[bool]

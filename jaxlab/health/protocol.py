@@ -29,6 +29,10 @@ MTBF_ENV = "JAXLAB_HEALTH_MTBF"
 """Environment variable that holds the estimated seconds between the job's faults."""
 RESTART_ENV = "JAXLAB_HEALTH_RESTART"
 """Environment variable that holds the reason for a restart; unset before one."""
+CACHE_ENV = "JAXLAB_HEALTH_CACHE"
+"""Environment variable that holds the default folder of the compilation cache."""
+AGENTS_DIR = "agents"
+"""In the health folder: for each agent that sees it, a file with its path there."""
 REQUEST_FILE = "request.json"
 """Beside the status file: a profile request to all ranks."""
 RESPONSE_FILE = "looked.json"
@@ -42,7 +46,7 @@ MAX_UNREPORTED_STEPS = 64
 EXTERNAL_KILL_CODES = (-SIGKILL, -SIGTERM, 128 + SIGKILL, 128 + SIGTERM)
 """Exit codes of a process that was killed from outside, and of its wrapper shell."""
 CHECKPOINT_GRACE_S = 600.0
-"""Maximum seconds by which a save in progress delays the killing of the workers."""
+"""Maximum seconds by which a declared checkpoint delays the killing of the workers."""
 STARTUP_S = 10.0
 """Seconds after which an uninstrumented program is assumed to be past start-up."""
 BUSY_CORES = 0.5
@@ -143,9 +147,7 @@ def parse_worker_report(
         listens=bool(entry.get("listens")),
         asked=bool(entry.get("asked")),
         unread=bool(entry.get("unread")),
-        saving=bool(entry.get("saving")),
-        has_saved=bool(entry.get("has_saved")),
-        has_written=bool(entry.get("has_written")),
+        written=_parse_int(entry.get("written", 0)),
         is_unjoined=bool(entry.get("is_unjoined")),
         told=now,
     )
@@ -164,9 +166,9 @@ def parse_worker_report(
     state["step"] = _parse_int(entry["step"])
     state["phase"] = Phase(_parse_int(entry["phase"])).value
     samples = []
-    for step, start, enter, leave, phase, paused in entry["samples"]:
+    for step, start, enter, leave, phase, *seconds in entry["samples"]:
         times = _parse_float(start), _parse_float(enter), _parse_float(leave)
-        extra = _parse_int(phase), _parse_float(paused)
+        extra = _parse_int(phase), *map(_parse_float, seconds)
         samples.append(RankSample(_parse_int(step), *times, *extra))
     return state, samples
 
@@ -211,6 +213,11 @@ def is_computing(state: WorkerState) -> bool:
     seconds = state["told"] - start
     cpu = state["used"] - start_cpu
     return seconds >= BUSY_WINDOW_S and cpu >= BUSY_CORES * seconds
+
+
+def is_saving(state: LoopStatus) -> bool:
+    """Returns whether a rank has declared a checkpoint, or is past its loop."""
+    return state.get("phase") in (Phase.CHECKPOINT, Phase.DONE)
 
 
 def has_left(state: WorkerState) -> bool:

@@ -1,7 +1,7 @@
 """The recovery policy: given a diagnosis, continue, profile, restart or give up.
 
-`decide(job, diagnosis, now, ...) -> (job, action)` is a pure function. The supervisor
-executes the action and then calls `apply_restart`.
+`choose_recovery` is a pure function. The supervisor executes its action and then calls
+`apply_restart`.
 
 A *generation* is the span between two restarts. A *slot* can run one process: it is a
 host and an index on that host. A process's *rank* is the position of its slot in the
@@ -85,8 +85,6 @@ class Job(NamedTuple):
     """The last measurement that was requested to localize `suspicion`."""
     evictions: tuple[float, ...] = ()
     """Times of all evictions, including those of readmitted slots."""
-    needed: int = 0
-    """Minimum number of processes, learned from a failed attempt with fewer."""
     has_checkpoints: bool = False
     """Whether the program has declared a checkpoint, in any generation."""
     patience: float = 0.0
@@ -96,6 +94,10 @@ class Job(NamedTuple):
     """Readmitted slots with which the job has not yet run at its healthy speed."""
     barred: tuple[Slot, ...] = ()
     """Evicted slots that no test can clear: they corrupted data or failed probation."""
+    suspects: tuple[tuple[int, Slot, float], ...] = ()
+    """The rank, slot and slowdown of each straggler that has just been evicted."""
+    workload: tuple[tuple[int, float], ...] = ()
+    """The seconds per step by which a rank is late on any slot, by rank."""
 
 
 @dataclass(frozen=True)
@@ -104,10 +106,10 @@ class SteerConfig(AutoFields):
 
     confirm: int = 2
     """consecutive diagnoses that confirm a hang; a straggler needs only one, since its
-    test has already seen many slow steps
+    detector has already seen many slow steps
     """
     sizes: tuple[int, ...] | None = None
-    """process counts that the job can run with; None: any"""
+    """process counts that the job can run with; see --sizes"""
     least: int = 1
     """minimum number of processes; with fewer, the job gives up"""
     crashes: int = 2
@@ -160,6 +162,24 @@ class Action(NamedTuple):
     evict: tuple[Slot, ...] = ()
     links: tuple[tuple[int, int], ...] = ()
     """Slow links between ranks, for "reorder" to avoid."""
+    slowdown: float = 1.0
+    """The slowdown that the eviction is to end."""
+
+
+class Situation(NamedTuple):
+    """The job at the time of a diagnosis."""
+
+    now: float
+    """In seconds, always on the same clock."""
+    step: int = 0
+    """The last completed step."""
+    slowdown: float = 1.0
+    """The current step time divided by the healthy one."""
+    restart_cost: float = 0.0
+    """The seconds that a restart would take to get back to `step`."""
+    attempt: Attempt | None = None
+    """This generation; by default it has reached `step`, where 0 means unknown."""
+    certainty: Certainty = "open"
 
 
 CONTINUE = Action("continue")
@@ -170,8 +190,6 @@ PATIENCE_GROWTH = 4
 """Factor by which the wait grows when a restart has led to the same hang."""
 REPORT_PAUSE_S = 20.0
 """Seconds beyond the hang timeout after which a pause of all ranks is reported."""
-RESIZE_CRASH_WINDOW_S = 300.0
-"""Seconds after a restart in which a crash may be due to the new process count."""
 HOUR_S = 3600
 """The sliding window of `SteerConfig`'s limits on crashes, evictions and restarts."""
 BLIND_NOTICE = (
@@ -180,24 +198,14 @@ BLIND_NOTICE = (
 )
 
 
-def decide(
+def choose_recovery(
     job: Job,
     diagnosis: Diagnosis,
-    now: float,
-    step: int = 0,
-    slowdown: float = 1.0,
+    situation: Situation,
     config: SteerConfig | None = None,
-    restart_cost: float = 0.0,
-    attempt: Attempt | None = None,
-    certainty: Certainty = "open",
 ) -> tuple[Job, Action]:
-    """Returns the new state and the action for a diagnosis of this generation's ranks.
-
-    `now` is in seconds, always on the same clock. `step` is the last completed step,
-    `slowdown` the current step time divided by the healthy one, and `restart_cost` the
-    seconds that a restart would take to get back to `step`. `attempt` describes this
-    generation; by default it has reached `step`, and 0 means that it reports no steps.
-    """
+    """Returns the new state and the action for a diagnosis of this generation."""
+    now, step, slowdown, restart_cost, attempt, certainty = situation
     config = config or SteerConfig()
     if attempt is None:
         launched_at = job.restarts[-1][0] if job.restarts else 0.0
@@ -208,7 +216,7 @@ def decide(
     if diagnosis.kind in SLOW_KINDS:
         return _handle_slowdown(job, now, slowdown, restart_cost, config)
     if diagnosis.kind == Kind.CRASH:
-        job, action = _handle_crash(job, diagnosis, attempt, now, step, config)
+        job, action = _handle_crash(job, diagnosis, attempt, now, config)
     else:
         attempt = attempt._replace(stalled=_measure_stall(job, now))
         job, action = _handle_hang(job, attempt, now, restart_cost, config)
@@ -488,10 +496,9 @@ def replace_straggler(
 ) -> Action:
     """Extends a restart for another fault, so that it also evicts the slow slots.
 
-    The eviction costs nothing extra. Without it, the next generation would learn the
-    slow step time as its baseline. `restart` is returned unchanged if it already evicts
-    a slot, if the eviction is not allowed or does not pay, or if too few spares can
-    take over.
+    The eviction costs nothing extra. `restart` is returned unchanged if it already
+    evicts a slot, if the eviction is not allowed or does not pay, or if too few spares
+    can take over.
 
     Args:
         job: the policy's state.
@@ -524,7 +531,8 @@ def _evict_if_faster(
     allowed = _may_evict(job, ranks, now, config)
     if not allowed or slowdown * (1 - config.gain) < cost:
         return CONTINUE
-    return Action("restart", reason, remaining, tuple(job.members[r] for r in ranks))
+    slots = tuple(job.members[rank] for rank in ranks)
+    return Action("restart", reason, remaining, slots, slowdown=slowdown)
 
 
 def _cover_links(links: tuple[tuple[int, int], ...]) -> tuple[int, ...]:
@@ -540,18 +548,8 @@ def _cover_links(links: tuple[tuple[int, int], ...]) -> tuple[int, ...]:
 
 
 def _handle_crash(
-    job: Job,
-    crash: Diagnosis,
-    attempt: Attempt,
-    now: float,
-    step: int,
-    config: SteerConfig,
+    job: Job, crash: Diagnosis, attempt: Attempt, now: float, config: SteerConfig
 ) -> tuple[Job, Action]:
-    readmitted = _slots_to_readmit(job, now, step, config)
-    if readmitted:
-        job = job._replace(needed=len(job.members) + len(readmitted))
-        text = f"the job fails with {len(job.members)} processes: {crash}"
-        return job, Action("restart", text, (*job.members, *readmitted))
     # Shrinking would hide the program's error, unless it only undoes a readmission.
     is_readmitted = any(job.members[rank] in job.probation for rank in crash.ranks)
     may_be_own = attempt.is_program_error and not is_readmitted
@@ -591,32 +589,12 @@ def _restart_in_place(
     return _restart_without(job, (), now, config, reason)
 
 
-def _slots_to_readmit(
-    job: Job, now: float, step: int, config: SteerConfig
-) -> tuple[Slot, ...]:
-    """Returns the slots to take back after a crash, because the job may need them.
-
-    The program may need a fixed number of processes, which only an attempt reveals. So
-    the slots that the last restart evicted are returned if the job crashes within
-    `RESIZE_CRASH_WINDOW_S` of that restart, and is still at the same `step`. The result
-    is () if `config.sizes` lists the usable process counts, or if a lost host explains
-    the crash.
-    """
-    if config.sizes or not job.restarts or job.restarts[-1][1] != step:
-        return ()
-    last = job.restarts[-1][0]
-    has_lost_host = any(slot.host in job.absent for slot in job.members)
-    if now - last >= RESIZE_CRASH_WINDOW_S or has_lost_host:
-        return ()
-    return tuple(s for s, at in job.evicted if at == last and s.host not in job.absent)
-
-
 def _evictable(
     job: Job, ranks: tuple[int, ...], now: float, config: SteerConfig
 ) -> tuple[int, ...]:
     """Returns `ranks` if the job can run without them, else ()."""
     remaining = next_members(job, ranks, now, config)
-    return ranks if len(remaining) >= max(config.least, job.needed, 1) else ()
+    return ranks if len(remaining) >= max(config.least, 1) else ()
 
 
 def _restart_without(
@@ -653,7 +631,7 @@ def next_members(
     if without:
         return members
     for slot, _ in sorted(job.evicted, key=lambda eviction: eviction[0] in job.barred):
-        if len(members) >= max(config.least, job.needed, 1):
+        if len(members) >= max(config.least, 1):
             break
         slots.append(slot)
         members = _select_usable(slots, job, config)
@@ -678,6 +656,21 @@ def readmit(job: Job, slot: Slot) -> Job:
     )
 
 
+def acquit(job: Job, ranks: Sequence[int], lag: float) -> Job:
+    """Makes the suspects of `ranks` spares, since their work causes `lag` seconds."""
+    slots = [slot for rank, slot, _ in job.suspects if rank in ranks]
+    workload = dict(job.workload)
+    for rank in ranks:
+        workload[rank] = workload.get(rank, 0.0) + lag
+    return job._replace(
+        spares=(*job.spares, *(slot for slot, _ in job.evicted if slot in slots)),
+        evicted=tuple(eviction for eviction in job.evicted if eviction[0] not in slots),
+        barred=tuple(slot for slot in job.barred if slot not in slots),
+        suspects=(),
+        workload=tuple(workload.items()),
+    )
+
+
 def apply_restart(job: Job, action: Action, now: float, step: int) -> Job:
     """Returns the state after a restart or reorder at `step`."""
     members = set(action.members)
@@ -690,6 +683,8 @@ def apply_restart(job: Job, action: Action, now: float, step: int) -> Job:
     # A slot is barred if it has corrupted data, or has failed again after readmission.
     barred = [slot for slot in action.evict if is_corrupt or slot in job.probation]
     untested = [slot for slot, _ in job.evicted if slot in members]
+    slow = action.evict if action.slowdown > 1 else ()
+    suspects = [(job.members.index(slot), slot, action.slowdown) for slot in slow]
     return job._replace(
         members=action.members,
         spares=tuple(s for s in all_slots if s not in assigned),
@@ -701,6 +696,7 @@ def apply_restart(job: Job, action: Action, now: float, step: int) -> Job:
         asked="",
         probation=(*job.probation, *untested),
         barred=(*job.barred, *barred),
+        suspects=tuple(suspects) or job.suspects,
     )
 
 
@@ -727,9 +723,9 @@ def from_json(rows: Mapping[str, Any]) -> Job:
         crashes=read_timed_slots(rows["crashes"]),
         restarts=tuple((at, step) for at, step in rows["restarts"]),
         evictions=tuple(rows.get("evictions", ())),
-        needed=int(rows.get("needed", 0)),
         patience=float(rows.get("patience", 0.0)),
         retries=retries.from_json(rows.get("retries", Retries())),
         probation=read_slots(rows.get("probation", ())),
         barred=read_slots(rows.get("barred", ())),
+        workload=tuple((rank, seconds) for rank, seconds in rows.get("workload", ())),
     )

@@ -127,6 +127,8 @@ class RankSample(NamedTuple):
     phase: int = Phase.STEP
     paused: float = 0.0
     """Seconds inside the collective during which the process did not run at all."""
+    loading: float = 0.0
+    """Seconds for which the host loaded its batch, even while earlier steps ran."""
 
 
 class JobStatus(NamedTuple):
@@ -173,10 +175,7 @@ class Window(NamedTuple):
 class DetectConfig(AutoFields):
     """Timeouts and thresholds of the fault detectors.
 
-    Straggler detection averages steps over *blocks* of half a second. A block is
-    *anomalous* if it is clearly slower than a baseline learned from the job itself.
-
-    The supervisor also learns how long start-up, compilation and pauses take. A timeout
+    The supervisor learns how long start-up, compilation and pauses take. A timeout
     that you set for one of them replaces that. The defaults apply only to a new phase,
     and count only the time without a sign of progress.
     """
@@ -203,28 +202,8 @@ class DetectConfig(AutoFields):
     """timeout in seconds for an evaluation"""
     other_limit: float = auto(300.0)
     """timeout in seconds for any other pause"""
-    false_alarms_per_hour: float = 0.05
-    """bound on the mean rate of false straggler alarms in a healthy job"""
     min_slowdown: float = 0.1
     """smallest slowdown that can raise an alarm, as a fraction of the median step"""
-    deviations: float = 4.0
-    """standard deviations above the baseline at which a block is anomalous"""
-    block: float = 0.5
-    """seconds per block of steps for straggler detection; at least one step"""
-    chance: float = 0.05
-    """lower bound on P(anomalous block | previous one normal) in a healthy job"""
-    persistence: float = 0.2
-    """lower bound on P(anomalous block | previous one anomalous); load is bursty"""
-    persistence_all: float = 0.7
-    """`persistence` for a slowdown of all ranks at once; shared load lasts longer"""
-    warmup: int = 20
-    """number of blocks used to learn the baseline before detection starts"""
-    history: int = 128
-    """number of blocks kept for the baseline"""
-    history_stride: int = 8
-    """once `history` is full, keep one block in this many; the baseline then spans
-    minutes, so a fault is detected before it is absorbed
-    """
     link_ratio: float = 3.0
     """minimum ratio of a slow link's latency to the typical latency"""
     link_spread: float = 0.35
@@ -249,51 +228,20 @@ class DetectConfig(AutoFields):
         for name, value in vars(self).items():
             if not (value > 0 and math.isfinite(value)):
                 raise ValueError(f"{name} is {value}; it must be positive and finite")
-        for name in ("chance", "persistence", "persistence_all", "link_false_alarms"):
-            if (value := getattr(self, name)) > 0.9:
-                raise ValueError(f"{name} is {value}; it must be at most 0.9")
+        if (value := self.link_false_alarms) > 0.9:
+            raise ValueError(f"link_false_alarms is {value}; it must be at most 0.9")
         if self.link_ratio <= 1:
             raise ValueError(f"link_ratio is {self.link_ratio}; it must exceed 1")
-        if self.history < self.warmup:
-            raise ValueError(
-                f"history {self.history} is less than warmup {self.warmup}"
-            )
 
 
 class Baseline(NamedTuple):
-    """Timing statistics of the healthy job, maintained by `update_baseline`.
-
-    The arrays have the 3n + 3 columns of `baseline.step_statistics`. `detect_stall`
-    needs only `step`.
-    """
+    """The job's usual step time, maintained by `update_baseline`."""
 
     cfg: DetectConfig
     step: float = math.nan
     """Median step time in seconds; NaN if unknown."""
-    center: np.ndarray | None = None
-    """float[3n+3]: median of each statistic over blocks; None during warm-up."""
-    scale: np.ndarray | None = None
-    """float[3n+3]: robust standard deviation of each statistic."""
-    history: np.ndarray | None = None
-    """float[blocks, 3n+3]: the retained blocks."""
-    pending: np.ndarray | None = None
-    """float[steps, 3n+3]: steps of the current, incomplete block."""
-    last: int = -1
-    """Number of the last step seen."""
-    seen: int = 0
-    """Number of blocks seen, retained or not."""
-    doubted: np.ndarray | None = None
-    """float[blocks, 3n+3]: blocks held back while there is evidence of a slowdown.
-    They join `history` if the evidence fades, and are discarded if it grows."""
-    last_seconds: float = math.nan
-    """The duration of step `last`, since step numbers may restart in each epoch."""
-    shifted: np.ndarray | None = None
-    """float[blocks, 3n+3]: blocks during an alarm that names no rank. They replace
-    `history` if it lasts."""
-    former: np.ndarray | None = None
-    """The `history` that they replaced, which returns if the slowdown ends."""
-    fast_blocks: int = 0
-    """Number of consecutive blocks at the speed of `former`."""
+    history: np.ndarray = np.zeros(0)
+    """The seconds of the latest steps."""
 
 
 def align(
@@ -328,10 +276,10 @@ def align(
     n = 1 + max(rank for rank, _ in logs)
     rows = np.array(
         list(itertools.chain.from_iterable(log for _, log in logs)), np.float64
-    ).reshape(-1, 6)
+    ).reshape(-1, len(RankSample._fields))
     rank = np.repeat([r for r, _ in logs], [len(log) for _, log in logs])
 
-    label, start, enter, leave, phase, paused = rows.T
+    label, start, enter, leave, phase, paused, loading = rows.T
     number = _unwrap_epochs(label, rank)
     # Work dispatched before the previous collective ended has to wait for that end.
     previous_exit = np.full(len(rows), -np.inf)
@@ -364,8 +312,12 @@ def align(
         out[row, rank[kept]] = values[kept]
         return out
 
-    wait_tn = table(wait)
-    local_tn = table(local)
+    # A rank that loads while its last step waits is as slow as the rank it waits for.
+    latest_t1 = np.fmax.reduce(table(local), axis=1, initial=0.0, keepdims=True)
+    hidden_tn = np.minimum(table(loading), latest_t1) - table(local)
+    hidden_tn = np.clip(hidden_tn, 0.0, table(wait))
+    wait_tn = table(wait) - hidden_tn
+    local_tn = table(local) + hidden_tn
     return Window(
         local=local_tn,
         wait=wait_tn,

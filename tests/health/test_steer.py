@@ -11,10 +11,11 @@ from hypothesis import example, given
 from jaxlab.health.retries import Attempt
 from jaxlab.health.steer import (
     Job,
+    Situation,
     Slot,
     SteerConfig,
     apply_restart,
-    decide,
+    choose_recovery,
     decide_growth,
     from_json,
     next_members,
@@ -41,8 +42,8 @@ def decide_repeatedly(
     """Returns the state and action after the same diagnosis `times` times in a row."""
     action = None
     for i in range(times):
-        job, action = decide(
-            job, diagnosis, now + i, step, slowdown, config or at_once()
+        job, action = choose_recovery(
+            job, diagnosis, Situation(now + i, step, slowdown), config or at_once()
         )
     return job, action
 
@@ -52,7 +53,9 @@ def fail_in_turn(job, kind, *failures):
     config = SteerConfig(evict_after=0.0, sizes=(3, 4))
     for number, (rank, attempt) in enumerate(failures):
         fault, now = diagnose(kind, (rank,)), 100.0 * number
-        job, action = decide(job, fault, now, 1, 1.0, config, 0.0, attempt, "final")
+        job, action = choose_recovery(
+            job, fault, Situation(now, 1, 1.0, 0.0, attempt, "final"), config
+        )
         assert action.kind == "restart"
         job = apply_restart(job, action, now, 1)
     return job
@@ -178,10 +181,14 @@ def test_communication_hang_is_probed_first():
 
 
 def test_hang_must_persist_to_be_confirmed():
-    job, _ = decide(JOB, diagnose(Kind.FROZEN, (1,)), 0.0)
-    job, action = decide(job, diagnose(Kind.FROZEN, (1,)), 0.05, config=at_once())
+    job, _ = choose_recovery(JOB, diagnose(Kind.FROZEN, (1,)), Situation(0.0))
+    job, action = choose_recovery(
+        job, diagnose(Kind.FROZEN, (1,)), Situation(0.05), at_once()
+    )
     assert action.kind == "continue"
-    _, action = decide(job, diagnose(Kind.FROZEN, (1,)), 0.3, config=at_once())
+    _, action = choose_recovery(
+        job, diagnose(Kind.FROZEN, (1,)), Situation(0.3), at_once()
+    )
     assert action.kind == "restart"
 
 
@@ -196,9 +203,9 @@ def test_pause_of_all_ranks_evicts_none(job, diagnosis):
     """For example an evaluation. If it never ends, the same slots are restarted."""
     slots = job.members
     for now in range(0, 7200, 60):
-        job, action = decide(job, diagnosis, float(now), 10)
+        job, action = choose_recovery(job, diagnosis, Situation(float(now), 10))
         assert action.kind == "continue" and not should_report(job)
-    _, action = decide(job, diagnosis, 7200.0, 10)
+    _, action = choose_recovery(job, diagnosis, Situation(7200.0, 10))
     assert (action.kind, action.members, action.evict) == ("restart", slots, ())
 
 
@@ -217,7 +224,9 @@ def test_timeout_of_the_user_is_obeyed_whatever_the_cost(
         (seconds - 1, "continue"),
         (seconds, "restart"),
     ):
-        job, action = decide(job, diagnose(kind, (0,)), now, 10, 1.0, config, 900.0)
+        job, action = choose_recovery(
+            job, diagnose(kind, (0,)), Situation(now, 10, 1.0, 900.0), config
+        )
         assert action.kind == expected
 
 
@@ -330,7 +339,7 @@ def test_job_without_steps_or_saves_is_restarted_as_in_a_loop(minutes):
     job = JOB
     for number in range(1, 10):
         now = number * minutes * 60.0
-        job, action = decide(job, diagnose(Kind.CRASH, (0,)), now)
+        job, action = choose_recovery(job, diagnose(Kind.CRASH, (0,)), Situation(now))
         assert (action.kind, action.members) == ("restart", SLOTS)
         assert "--recovery.restarts-per-hour" in action.reason
         job = apply_restart(job, action, now, 0)
@@ -359,7 +368,9 @@ def test_gives_up_for_too_few_slots_only_if_their_hosts_are_lost():
 def first_restart(diagnosis, cost, slowdown=1.0, job=JOB):
     """Returns the time and action of the restart under the default options."""
     for now in range(0, 7200, 10):
-        job, action = decide(job, diagnosis, float(now), 10, slowdown, None, cost)
+        job, action = choose_recovery(
+            job, diagnosis, Situation(float(now), 10, slowdown, cost)
+        )
         if action.kind == "restart":
             return now, action
         assert should_report(job) or not now
@@ -387,7 +398,9 @@ def test_live_rank_is_killed_after_minutes_and_once_that_pays(
 def test_probed_location_outlasts_the_wait():
     hang = diagnose(Kind.COMM_HANG, scope="none")
     job, _ = decide_repeatedly(hang)
-    job, _ = decide(job, diagnose(Kind.COMM_HANG, (2,), scope="row"), 2.0)
+    job, _ = choose_recovery(
+        job, diagnose(Kind.COMM_HANG, (2,), scope="row"), Situation(2.0)
+    )
     now, action = first_restart(hang, 0.0, job=job)
     assert (now, action.evict) == (180, (SLOTS[2],))
 
@@ -427,7 +440,7 @@ def test_slots_are_conserved_and_limits_hold(events):
         now += wait
         ranks = tuple(r for r in ranks if r < len(job.members))
         diagnosis = diagnose(kind, ranks)
-        job, action = decide(job, diagnosis, now, 1, 5.0, config)
+        job, action = choose_recovery(job, diagnosis, Situation(now, 1, 5.0), config)
         if action.kind in ("restart", "reorder"):
             job = apply_restart(job, action, now, 1)
             restarts.append(now)

@@ -19,10 +19,10 @@ from jaxlab.health.types import (
 
 
 @pytest.mark.parametrize(
-    "field", ["stall_min", "chance", "link_ratio", "false_alarms_per_hour", "history"]
+    "field", ["stall_min", "link_false_alarms", "link_ratio", "min_slowdown"]
 )
 def test_invalid_thresholds_are_rejected(field):
-    invalid = {"chance": 0.95, "link_ratio": 1.0, "history": 3}.get(field, 0.0)
+    invalid = {"link_false_alarms": 0.95, "link_ratio": 1.0}.get(field, 0.0)
     with pytest.raises(ValueError, match=field):
         DetectConfig(**{field: invalid})
 
@@ -43,7 +43,7 @@ def reference_align(logs):
     rows = {}
     for rank, log in enumerate(logs):
         before = -math.inf
-        for number, start, enter, leave, phase, paused in log:
+        for number, start, enter, leave, phase, paused, _ in log:
             begin = max(start, before)
             arrive = max(enter, begin)
             before = leave

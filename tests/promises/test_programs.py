@@ -22,6 +22,10 @@ _ROUND_FIELDS = (
     "inner.steps|fragments|delay|comm.dtype|outer.lr|momentum|gamma|(no-)?nesterov"
     "|exchange|exchange.inner"
 )
+_TEST_FIELDS = (
+    "false.alarms.per.hour|deviations|block|chance|persistence(.all)?|warmup"
+    "|history(.stride)?"
+)
 BREAKS = {
     "islands in rounds": (
         rf"--island\.({_ROUND_FIELDS}) is gone",
@@ -38,6 +42,11 @@ BREAKS = {
     "`IslandLoop`": (r"\.IslandLoop: the argument 'options' has no default",),
     "`Checkpoints.orbax`": (r"\.Checkpoints: the argument ('orbax'|.* is not number)",),
     "`Recorder.record_gc_pauses`": (r"\.record_gc_pauses is gone",),
+    "the supervisor's own straggler test": (
+        r"\.detect_slow is gone",
+        rf"--detect\.({_TEST_FIELDS}) is gone",
+        r"\.health\.(DetectConfig|Baseline): the argument ",
+    ),
     "the extra `baselines`": ("^extras: baselines ",),
     "`SHARD`": ("^targets of make: SHARD ",),
 }

@@ -23,6 +23,7 @@ VICTIM, PEER = "a", "b"
 """The default host of a fault, and the other end of a faulty link."""
 LINK_S = 1e-3
 """The delay of a healthy link."""
+AWAITS_STEP = "block_until_ready", "/jax/_src/array.py", 1
 
 
 class Fault(NamedTuple):
@@ -202,7 +203,10 @@ class Cluster(Hosts):
 
     def diagnose(self, host: str) -> dict[str, Any]:
         """Returns the stack and the counters of a host's rank."""
-        process = 1, "python", "S", "", [("main", [("load", "train.py", 7)])]
+        stack = [("load", "train.py", 7)]
+        if any(fault.kind in ("crash", "error", "bug") for fault in self._active()):
+            stack.insert(0, AWAITS_STEP)  # which needs the dead rank
+        process = 1, "python", "S", "", [("main", stack)]
         waited = self.now * self._delay(host, "starved")
         stats = 0.02 * self.now, waited, 0
         return {"ranks": [(self.members[host], [process], ("", [], [], False), stats)]}

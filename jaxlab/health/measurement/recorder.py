@@ -41,7 +41,6 @@ from jaxlab.health.measurement.status_file import (
     RankState,
     State,
     create_status_file,
-    read_job_status,
     read_status_file,
     write_sample,
     write_state,
@@ -52,7 +51,6 @@ __all__ = [
     "RankState",
     "Recorder",
     "instrument",
-    "read_job_status",
     "read_status_file",
     "watch",
 ]
@@ -105,13 +103,15 @@ class Recorder:
         self._period = period
         self._lock = threading.RLock()
         self._sequence = itertools.count(1)
-        # Collectives entered but not yet left: step, entry time, phase, and the
-        # process's total pause time at entry.
-        self._open_collectives: collections.deque[tuple[int, float, int, float]]
+        # Collectives entered but not yet left: step, entry time, phase, the
+        # process's total pause time at entry, and the time spent on loading.
+        self._open_collectives: collections.deque[tuple[int, float, int, float, float]]
         self._open_collectives = collections.deque()
         self._timers: set[StepTimer] = set()
         now = self._begin = clock()
         self._paused = self._paused_begin = 0.0
+        self._waited = self._loading = 0.0  # since the last entry
+        self._is_waiting = False
         self._heartbeat_due = math.inf
         self._fast_until = -math.inf
         # The fields of `State`, which change too often to rebuild a tuple.
@@ -197,6 +197,24 @@ class Recorder:
         """The number of the next or running step; -1 before the first."""
         return self._step
 
+    def record_wait(self, seconds: float | None) -> None:
+        """Records `seconds` more of a wait for peers outside a step; None ends it.
+
+        A wait begins with 0 seconds. It counts as a part of the next step's collective.
+        """
+        with self._lock:
+            is_between_steps = self._phase == Phase.STEP and not self._open_collectives
+            self._is_waiting = is_between_steps and seconds is not None
+            if is_between_steps and seconds:
+                self._waited += min(seconds, self._clock() - self._begin)
+            elif is_between_steps:
+                self._progress = self._clock()
+
+    def record_loading(self, seconds: float) -> None:
+        """Adds to the time for which the host has loaded the next step's batch."""
+        with self._lock:
+            self._loading += seconds
+
     def enter(self, step: int | None = None) -> None:
         """Records that the rank enters the collective of `step` (None: the current)."""
         with self._lock:
@@ -207,7 +225,12 @@ class Recorder:
             if not self._open_collectives:
                 self._progress = now
             number = self._step if step is None else step
-            self._open_collectives.append((number, now, self._phase, self._paused))
+            arrived = now - self._waited
+            loading = max(self._loading - self._waited, 0.0)
+            entry = number, arrived, self._phase, self._paused, loading
+            self._open_collectives.append(entry)
+            self._waited = self._loading = 0.0
+            self._is_waiting = False
             self._entered += 1
             self._publish()
 
@@ -224,12 +247,12 @@ class Recorder:
                 raise ValueError("exit without enter: call enter() first")
             self._account_pause()
             now = self._clock()
-            step, arrived, phase, paused = self._open_collectives.popleft()
+            step, arrived, phase, paused, loading = self._open_collectives.popleft()
             phase = phase if tag is None else tag
             start = min(self._begin, now)
             paused = self._paused - max(paused, self._paused_begin)
             entered = max(arrived, start)
-            sample = RankSample(step, start, entered, now, int(phase), paused)
+            sample = RankSample(step, start, entered, now, int(phase), paused, loading)
             self._begin = now
             self._paused_begin = self._paused
             if not self._map.closed:
@@ -251,6 +274,7 @@ class Recorder:
             now = self._clock()
             if self._phase != Phase.STEP:
                 # A pause does not count towards the next step.
+                self._waited = 0.0
                 self._begin = now
                 self._paused_begin = self._paused
             self._phase = int(phase)
@@ -260,7 +284,7 @@ class Recorder:
     def _publish(self) -> None:
         if not self._map.closed:
             times = self._heartbeat, self._progress
-            counts = self._entered, self._exited
+            counts = self._entered + self._is_waiting, self._exited
             state = State(*times, *counts, self._step, self._phase, self._exited)
             write_state(self._map, next(self._sequence), state)
 

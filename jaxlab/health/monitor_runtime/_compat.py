@@ -39,6 +39,12 @@ def get_job() -> tuple[Any, int, int]:
     return client, state.process_id, state.num_processes
 
 
+def has_preemption_service() -> bool:
+    """Returns whether JAX takes SIGTERM, and makes the job's processes agree on it."""
+    state = coordination.find_state()
+    return state is not None and state.preemption_sync_manager is not None
+
+
 def _has_backend() -> bool:
     check = find_private("jax._src.xla_bridge:backends_are_initialized")
     return check is not None and check()

@@ -6,14 +6,15 @@ import signal
 from collections.abc import Callable, Generator
 from types import FrameType
 
+import numpy as np
 from jax.experimental import multihost_utils
 
-from jaxlab.health.monitor_runtime._compat import get_job
+from jaxlab.health.monitor_runtime._compat import get_job, has_preemption_service
 
 
 def poll_sigterm(get_step: Callable[[], int]) -> Generator[bool, None, None]:
     """Yields whether to save, once a step. Handles SIGTERM until it is closed."""
-    if get_job()[0] is not None:  # JAX has the signal, and makes the ranks agree
+    if has_preemption_service():  # JAX has the signal, and makes the ranks agree
         # Orbax polls the same service with its step numbers, so these should match.
         steps = itertools.count(get_step())
         while not multihost_utils.reached_preemption_sync_point(next(steps)):
@@ -33,7 +34,14 @@ def poll_sigterm(get_step: Callable[[], int]) -> Generator[bool, None, None]:
     previous = signal.getsignal(signal.SIGTERM) or signal.SIG_DFL
     signal.signal(signal.SIGTERM, record)
     try:
-        while True:
-            yield bool(received)
+        while not _is_true_anywhere(bool(received)):
+            yield False
+        yield from itertools.repeat(True)
     finally:
         signal.signal(signal.SIGTERM, previous)
+
+
+def _is_true_anywhere(flag: bool) -> bool:
+    if get_job()[2] == 1:
+        return flag
+    return bool(multihost_utils.process_allgather(np.array(flag)).any())

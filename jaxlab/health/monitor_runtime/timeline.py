@@ -35,6 +35,7 @@ from jaxlab.health.monitor_runtime.accounting import (
     PAUSES,
     Event,
 )
+from jaxlab.health.monitor_runtime.host_collectives import sample_waits
 from jaxlab.system.replicas import is_boxed
 
 MAX_QUEUED = 500_000  # steps or events, in case their reader is stuck on a file system
@@ -98,9 +99,13 @@ class Timeline(StepTimer):
         self._last_end = self._usual = 0.0  # of computations
         super().__init__(recorder)
         gc.callbacks.append(self._on_gc)
+        self._sections: list[str] = []
+        self._closed = threading.Event()
+        threading.Thread(target=self._watch, name="jaxlab-sampler", daemon=True).start()
 
     def close(self, timeout: float, failed: bool = False) -> None:
         """Stops recording, and waits up to `timeout` seconds for running steps."""
+        self._closed.set()
         self._close_step(time.monotonic())
         with contextlib.suppress(ValueError):  # the program has cleared the list
             gc.callbacks.remove(self._on_gc)
@@ -177,7 +182,11 @@ class Timeline(StepTimer):
             return
         is_pause = name in PAUSES
         self._pauses += is_pause
-        self.events.append((time.monotonic(), name, True))
+        start = time.monotonic()
+        self.events.append((start, name, True))
+        self._sections.append(name)
+        if name == "peers":
+            self._record_wait(0.0)
         try:
             if name == "input":
                 with self._observe_loader():
@@ -185,9 +194,31 @@ class Timeline(StepTimer):
             else:
                 yield
         finally:
-            self.events.append((time.monotonic(), name, False))
+            end = time.monotonic()
+            self.events.append((end, name, False))
+            if name == "peers":
+                self._record_wait(end - start)
+                self._record_wait(None)
+            self._sections.remove(name)
             self.progress += 1
             self._pauses -= is_pause
+
+    def _watch(self) -> None:
+        """Counts the time in JAX's host collectives as a section "peers"."""
+        for seconds in sample_waits(lambda: self.training_thread, self._closed.wait):
+            # In a timed block, a collective also waits for the step's own computation.
+            if "device" in self._sections or "peers" in self._sections:
+                continue
+            self._record_wait(seconds)
+            if seconds:
+                now = time.monotonic()
+                self.events.extend(
+                    ((now - seconds, "peers", True), (now, "peers", False))
+                )
+
+    def _record_wait(self, seconds: float | None) -> None:
+        if self.recorder is not None:
+            self.recorder.record_wait(seconds)
 
     @contextlib.contextmanager
     def _observe_loader(self) -> Iterator[None]:
@@ -205,8 +236,10 @@ class Timeline(StepTimer):
             with observe_launches(self.hook_state, on_launch):
                 yield
         finally:
+            now = time.monotonic()
+            if self.recorder is not None and not self._pauses:
+                self.recorder.record_loading(min(since, now) - start)
             if since < math.inf:
-                now = time.monotonic()
                 self.events.extend(((since, MAY_WAIT, True), (now, MAY_WAIT, False)))
 
     @contextlib.contextmanager

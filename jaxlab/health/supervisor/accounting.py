@@ -16,6 +16,8 @@ from jaxlab.health.types import Window
 
 METRICS_PERIOD_S = 5.0
 """Seconds of steps that are averaged into one metrics point."""
+MIN_SAVED_BYTES = 2**16
+"""Bytes that a rank must have written for the next attempt to start differently."""
 
 
 class Account(NamedTuple):
@@ -146,14 +148,14 @@ def describe_attempt(
 
     # The monitor's numbers, if any, do not show how far the job is.
     printed = tuple(ranks.printed.latest.values())
-    has_saved = any(x.get("has_saved") for x in (*pauses, *states))
+    written = max((state.get("written", 0) for state in states), default=0)
+    has_saved = any(x.get("has_saved") for x in pauses) or written >= MIN_SAVED_BYTES
     # Visible steps decide, since a program may save and yet fail at the same step. An
     # attempt can be killed between two rare lines of output, though.
     if ranks.printed.has_moved or (printed and is_program_error):
         has_saved = False
     # An error repeats itself if its step does, or if the next start will be alike.
-    has_written = any(state.get("has_written") for state in states)
-    is_repeatable = is_program_error and (has_monitor or not has_written)
+    is_repeatable = is_program_error and (has_monitor or not written)
     return attempt._replace(
         counters=(*attempt.counters, *printed),
         has_saved=has_saved,

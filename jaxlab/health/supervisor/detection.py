@@ -10,6 +10,7 @@ from jaxlab.health import steer
 from jaxlab.health.detectors import slow_link, straggler
 from jaxlab.health.detectors.baseline import init_baseline, update_baseline
 from jaxlab.health.detectors.hang import detect_stall
+from jaxlab.health.detectors.step_times.history import measure_excess
 from jaxlab.health.steer import Certainty, Job
 from jaxlab.health.supervisor import (
     accounting,
@@ -45,9 +46,10 @@ from jaxlab.system.auto import is_auto
 from jaxlab.system.durations import format_seconds
 
 WINDOW_PERIOD_S = 0.4
-"""Minimum seconds between two runs of the straggler test."""
+"""Minimum seconds between two runs of the straggler detector."""
+WARM_UP = 20, 10.0
+"""The steps and seconds after which a generation's speed is known."""
 _UNKNOWN_STEP_S = 1.0
-_SMOOTHING_S = 5.0
 _STARVATION_PROBE_S = 2.0
 
 
@@ -96,8 +98,7 @@ class Detectors(NamedTuple):
     is_on_probation: bool
     """Whether the job has yet to reach its healthy speed with a readmitted slot."""
     healthy_step: float
-    """The baseline's step time from before the current slowdown; NaN if unknown."""
-    recent_step: float = math.nan
+    """The step time from before the current slowdown; NaN if unknown."""
     window_at: float = 0.0
     slow_fault: Diagnosis | None = None
     """The current slowdown, even if a hang has taken its place as the suspicion."""
@@ -113,19 +114,22 @@ class Detectors(NamedTuple):
         """Whether the step time is known."""
         return self.baseline.step > 0  # it is NaN until the first steps
 
+    def has_run(self, steps: int, seconds: float) -> bool:
+        """Returns whether the generation has trained for so many steps and seconds."""
+        findings = self.stragglers.findings
+        return findings.count >= steps and findings.clock >= seconds
+
     def slowdown(self) -> float:
-        """Returns the current step time divided by the healthy one."""
+        """Returns the current step time divided by the healthy one, as measured."""
         if not self.has_baseline:
             return self.polls.starvation.slowdown
-        if self.baseline.step > self.healthy_step:  # it has absorbed the slowdown
-            return self.recent_step / self.healthy_step
-        return self.step_time() / self.baseline.step
+        return self.step_time() / self.healthy_step if self.healthy_step > 0 else 1.0
 
     def step_time(self) -> float:
         """Returns the seconds that a step takes now, or a guess if that is unknown."""
         if not self.has_baseline:
             return _UNKNOWN_STEP_S * self.polls.starvation.slowdown
-        return self.baseline.step + float(np.max(self.stragglers.excess, initial=0.0))
+        return self.stragglers.step if self.stragglers.step > 0 else self.baseline.step
 
 
 def init_detectors(
@@ -200,7 +204,7 @@ def diagnose(
     has_slow_steps = is_slow and detectors.has_baseline
     baseline = detectors.baseline
     if has_slow_steps:  # a straggler's steps are not hangs
-        baseline = baseline._replace(step=detectors.step_time())
+        baseline = baseline._replace(step=max(baseline.step, detectors.step_time()))
     detectors, diagnosis = _detect_hang(
         detectors, suspected, status, baseline, account.step, context
     )
@@ -231,7 +235,7 @@ def diagnose(
         return detectors, account, None
     detectors, diagnosis = _detect_stragglers(detectors, job, window, context)
     is_cooling_down = context.now < detectors.profiles.cooldown_until
-    if should_defer(diagnosis, detectors.profiles.is_pending, is_cooling_down):
+    if should_defer(diagnosis, detectors.profiles.pending is not None, is_cooling_down):
         return detectors, account, None
     return detectors, account, Verdict(diagnosis)
 
@@ -274,10 +278,8 @@ def locate(
         is_explained = probed.kind == Kind.COMM_HANG
         return detectors, probed if is_explained else diagnosis._replace(scope="all")
     profiles = detectors.profiles
-    if located := profiles.early_result:
-        context.record("looked", str(located))
-        profiles = profiles._replace(early_result=None)
-    elif context.settings.profile:
+    located = None
+    if context.settings.profile:
         step_time = detectors.step_time()
         profiles = profile_requests.request(profiles, kind, step_time, context)
     else:
@@ -358,12 +360,12 @@ def _apply_timeouts(
     return detectors, Verdict(diagnosis, certainty)
 
 
-def _smooth_step_time(recent_step: float, window: Window) -> float:
-    seconds = float(window.step.sum())
-    step = seconds / len(window.step)
-    if math.isnan(recent_step):
-        return step
-    return recent_step + min(seconds / _SMOOTHING_S, 1.0) * (step - recent_step)
+def _discount_workload(window: Window, job: Job) -> Window:
+    """Removes the lag that the ranks' own work is known to cause."""
+    workload = dict(job.workload)
+    seconds_n = [workload.get(rank, 0.0) for rank in range(window.local.shape[1])]
+    own_tn = np.clip(measure_excess(window.local), 0.0, seconds_n)
+    return window._replace(local=window.local - own_tn)
 
 
 def _detect_stragglers(
@@ -371,44 +373,44 @@ def _detect_stragglers(
 ) -> tuple[Detectors, Diagnosis]:
     config = context.settings.detect
     stragglers, diagnosis = straggler.update_slow(
-        detectors.stragglers, window, detectors.baseline, config
+        detectors.stragglers,
+        _discount_workload(window, job),
+        detectors.baseline,
+        config,
     )
     baseline = update_baseline(detectors.baseline, window, diagnosis)
-    recent_step = _smooth_step_time(detectors.recent_step, window)
-    detectors = detectors._replace(
-        stragglers=stragglers, baseline=baseline, recent_step=recent_step
-    )
+    detectors = detectors._replace(stragglers=stragglers, baseline=baseline)
+    is_warm = detectors.has_run(*WARM_UP)
     limit = detectors.healthy_step * (1 + config.min_slowdown)
     if detectors.is_on_probation:
-        if baseline.center is not None:  # else it is still being learned
+        if is_warm:
             if relapse := _find_relapse(detectors, job, limit):
                 return detectors, diagnosis if diagnosis.ranks else relapse
             detectors = detectors._replace(is_on_probation=False)
     elif job.suspicion is None:
-        detectors = detectors._replace(healthy_step=baseline.step)
+        # The baseline may have followed a slowdown while that was being found.
+        healthy_step = float(np.fmin(baseline.step, stragglers.step_before))
+        detectors = detectors._replace(healthy_step=healthy_step)
     elif job.asked and not diagnosis.ranks:
         # The detector accepts a slowdown that it cannot locate as the new normal.
         located = job.suspicion.diagnosis
-        if (located.ranks or located.links) and recent_step > limit:
+        if (located.ranks or located.links) and stragglers.step > limit:
             return detectors, located
-    if not context.settings.profile:
-        return detectors, diagnosis
-
-    profiles = detectors.profiles
-    step_time = detectors.step_time()
-    if baseline.center is not None and len(job.members) != 1:
-        profiles = profile_requests.request_baseline(profiles, step_time, context)
-    profiles = profile_requests.request_early(profiles, diagnosis, step_time, context)
-    return detectors._replace(profiles=profiles), diagnosis
+    if context.settings.profile and is_warm and len(job.members) != 1:
+        profiles = profile_requests.request_baseline(
+            detectors.profiles, detectors.step_time(), context
+        )
+        detectors = detectors._replace(profiles=profiles)
+    return detectors, diagnosis
 
 
 def _find_relapse(detectors: Detectors, job: Job, limit: float) -> Diagnosis | None:
     """Names the readmitted ranks if a step takes more than `limit` seconds.
 
-    The straggler test cannot find such a slowdown, because that test learns its
-    baseline from this generation, which has been slow from the start.
+    The ranks' own times do not show a slow device, and this generation has no faster
+    steps to compare with.
     """
-    step = min(detectors.baseline.step, detectors.recent_step)
+    step = min(detectors.baseline.step, detectors.step_time())
     if math.isnan(limit) or step <= limit:
         return None
     ranks = tuple(r for r, slot in enumerate(job.members) if slot in job.probation)

@@ -159,7 +159,7 @@ def evict_broken_slots(
     now: float,
     config: SteerConfig,
 ) -> tuple[Job, Action]:
-    """Adjusts the result of `steer.decide` at time `now` for hardware events.
+    """Adjusts the policy's result at time `now` for hardware events.
 
     A restart evicts broken slots if enough others remain, and at least half of all
     slots; otherwise a shared cause is more likely. An OOM kill does not count as a
@@ -180,7 +180,7 @@ def evict_broken_slots(
     excluded = broken.union(action.evict)
     ranks = tuple(rank for rank, slot in enumerate(job.members) if slot in excluded)
     members = next_members(usable, ranks, now, config)
-    if len(members) < max(config.least, job.needed, 1):
+    if len(members) < max(config.least, 1):
         return job, action
     all_slots = set(job.members).union(job.spares)
     if 2 * len(all_slots & broken) > len(all_slots):

@@ -4,6 +4,7 @@ The job's state is saved in `job.json`, so a supervisor that is killed and resta
 adopts the running workers.
 """
 
+import contextlib
 import dataclasses
 import json
 from collections.abc import Callable, Mapping, Sequence
@@ -23,6 +24,7 @@ TAKEOVER_WAIT_S = 5.0
 NUM_PRECOMPILED_SIZES = 2
 """Number of smaller process counts for which a job compiles ahead of time."""
 JOB_FILE = "job.json"
+CACHE_DIR = "xla"
 
 
 class Launcher:
@@ -43,6 +45,7 @@ class Launcher:
         """The thresholds; after `connect`, with the sizes that the command supports."""
         self._command = list(command)
         self._roster = roster
+        self._folder = folder.resolve()
         self._job_file = folder / JOB_FILE
         self._event_log = event_log
         self._extra_args = extra_args
@@ -50,13 +53,10 @@ class Launcher:
         self._watch_only = watch_only
         self._hosts: Mapping[str, int] = {}
         self._first_generation = 0
-        self._size = 0
-        """The last generation's number of processes, or at first the requested one."""
 
     def connect(self, hosts: Mapping[str, int], timeout: float) -> None:
         """Waits for the agents of `hosts`; raises `UserError` if none connects."""
         self._hosts = hosts
-        self._size = sum(hosts.values())
         grace = TAKEOVER_WAIT_S if self._job_file.exists() else 0.0
         connected = self._roster.wait_for_agents(list(hosts), timeout, grace)
         if not connected:
@@ -82,7 +82,8 @@ class Launcher:
         members = steer.next_members(Job(slots), (), now, self.config)
         if not members:
             raise UserError(
-                f"{len(slots)} slots are too few for any of the job's --sizes"
+                f"{len(slots)} slots are too few for any of the job's --sizes, which "
+                f"are {format_list(self.config.sizes or ())}"
             )
         job = Job(members, slots[len(members) :], self._first_generation)
         if job.spares:
@@ -97,6 +98,8 @@ class Launcher:
         n = len(job.members)
         args = list(self._extra_args(n))
         env = {FALLBACK_SIZES_ENV: json.dumps(self._fallback_sizes(n))}
+        if self._needs_cache(job.members):
+            env[protocol.CACHE_ENV] = str(self._folder / CACHE_DIR)
         if reason is not None:
             env[protocol.RESTART_ENV] = reason
         if not self._watch_only:  # the prior counts as one fault
@@ -110,19 +113,25 @@ class Launcher:
         if args:
             text += f", with {' '.join(args)}"
         self._event_log.record("start", step, text)
-        self._warn_of_shrinking(n, step)
-        self._size = n
 
-    def _warn_of_shrinking(self, n: int, step: int) -> None:
-        """Warns unless the user or the trainer has declared this size to be usable."""
-        if n >= self._size or self.config.sizes:
-            return
-        requested = sum(self._hosts.values())
-        text = (
-            f"the job has {n} of its {requested} processes, so its global batch may "
-            f"change; --sizes {requested} forbids that"
-        )
-        self._event_log.record("warning", step, text)
+    def _needs_cache(self, members: Sequence[Slot]) -> bool:
+        """Returns whether a compilation cache in the health folder is safe and of use.
+
+        Only rank 0 writes JAX's cache. If the other ranks miss its entries, a GPU job
+        hangs in autotuning, and Gloo times out while they compile. They do miss them on
+        CPU, where each has other keys, and on a host that lacks the folder.
+        """
+        agents = [self._roster.agents[slot.host] for slot in members]
+        platforms = {agent.devices.platform for agent in agents}
+        is_distributed = len(members) > 1
+        if self._plan_sizes and not (is_distributed and "gpu" in platforms):
+            return False  # `jaxlab train` has its own
+        if self._watch_only or (is_distributed and "cpu" in platforms):
+            return False
+        with contextlib.suppress(OSError):
+            proofs = (self._folder / protocol.AGENTS_DIR / x.instance for x in agents)
+            return all(proof.read_text() == str(self._folder) for proof in proofs)
+        return False
 
     def list_slots(self) -> tuple[Slot, ...]:
         """Returns the usable slots of the hosts whose agent has connected."""
@@ -137,6 +146,11 @@ class Launcher:
                 division = describe_division(agent.gpus, agent.slots)
                 self._event_log.record("devices", text=f"{host}: {division}")
         if self._plan_sizes is None:
+            # With fewer processes, the program's global batch could change.
+            requested = sum(self._hosts.values())
+            least = self.config.least if self.config.least > 1 else requested
+            sizes = self.config.sizes or (*range(least, requested), requested)
+            self.config = dataclasses.replace(self.config, sizes=sizes)
             return
         # The trainer can leave the further devices of a larger host idle.
         fewest = min((x.devices for x in agents.values()), key=lambda x: x.number)
@@ -156,6 +170,6 @@ class Launcher:
 
     def _fallback_sizes(self, n: int) -> dict[int, list[str]]:
         config = self.config
-        allowed = () if self._watch_only else config.sizes or range(1, n)
+        allowed = () if self._watch_only else config.sizes or ()
         sizes = sorted(m for m in allowed if max(config.least, 1) <= m < n)
         return {m: list(self._extra_args(m)) for m in sizes[-NUM_PRECOMPILED_SIZES:]}

@@ -339,7 +339,7 @@ class Roster:
         An agent whose host is stopping then waits before it kills its workers, since
         the save may need those workers.
         """
-        is_saving = self.ranks.is_saving(self._clock(), is_stopping=True)
+        is_saving = self.ranks.is_saving(self._clock())
         self._broadcast("ping", messages.Ping(saving=is_saving))
 
     def request_profile(

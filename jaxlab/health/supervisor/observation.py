@@ -17,7 +17,7 @@ from jaxlab.health.supervisor.progress import (
     renumber_samples,
     update_counters,
 )
-from jaxlab.health.types import JobStatus, Phase, RankSample
+from jaxlab.health.types import JobStatus, RankSample
 
 HOST_TIMEOUT_S = 5.0
 """Seconds without a report after which a host is considered dead."""
@@ -69,21 +69,24 @@ class Ranks(NamedTuple):
         steps = [c.total for c in counts if c.last is not None and not c.is_restored]
         return min(steps, default=None)
 
-    def is_saving(self, now: float, is_stopping: bool) -> bool:
-        """Returns whether a live rank is still saving.
+    def select_running(self, now: float) -> dict[int, protocol.WorkerState]:
+        """Returns the ranks whose program can still do something, on a live host."""
+        return {
+            rank: state
+            for rank, state in self.states.items()
+            if not (state["exited"] or state["finished"] or state["stopped"])
+            and state["told"] >= now - HOST_TIMEOUT_S
+        }
 
-        If the job `is_stopping`, a declared checkpoint counts even without writes,
-        unless it may be waiting for a rank that was lost or killed.
-        """
+    def is_saving(self, now: float) -> bool:
+        """Returns whether a stopping job saves, and still has all its ranks."""
         states = self.states.values()
-        running = [state for state in states if not state["exited"]]
-        live = [state for state in running if state["told"] >= now - HOST_TIMEOUT_S]
-        if any(state.get("saving") for state in live):
-            return True
         is_killed = any(state["code"] == -SIGKILL for state in states)
-        if not is_stopping or is_killed or len(live) < len(running):
-            return False
-        return any(s.get("phase") == Phase.CHECKPOINT and not s["code"] for s in live)
+        is_lost = any(
+            not x["exited"] and x["told"] < now - HOST_TIMEOUT_S for x in states
+        )
+        is_saving = any(map(protocol.is_saving, self.select_running(now).values()))
+        return is_saving and not (is_killed or is_lost)
 
 
 def start_generation(ranks: Ranks, size: int, now: float) -> Ranks:

@@ -38,8 +38,6 @@ class PendingRequest(NamedTuple):
     kind: str
     """One of "learn" (a baseline profile), "profile" and "probe"."""
     deadline: float
-    early: bool = False
-    """Whether it was sent before an alarm."""
 
 
 class Profiles(NamedTuple):
@@ -51,40 +49,25 @@ class Profiles(NamedTuple):
     """Those that `evaluate_responses` has yet to read."""
     baseline: "ProfileTimes | None" = None
     has_failed: bool = False
-    early_result: Diagnosis | None = None
-    early_cooldown_until: float = -math.inf
     cooldown_until: float = -math.inf
     """Until this time, another profile would be inconclusive too."""
     delay: np.ndarray = np.zeros((0, 0))
     """Seconds from rank to rank, from the last probe."""
 
-    @property
-    def is_pending(self) -> bool:
-        """Whether a response is due that is more informative than step times."""
-        return self.pending is not None and not self.pending.early
-
 
 def request(
-    profiles: Profiles,
-    kind: str,
-    step_time: float,
-    context: Context,
-    early: bool = False,
+    profiles: Profiles, kind: str, step_time: float, context: Context
 ) -> Profiles:
-    """Requests a "learn", "profile" or "probe" from a step that no rank has reached.
-
-    `early` means that no alarm has been raised yet.
-    """
-    if (pending := profiles.pending) is not None:
-        pending = pending._replace(early=pending.early and early)
-        return profiles._replace(pending=pending)
+    """Requests a "learn", "profile" or "probe" from a step that no rank has reached."""
+    if profiles.pending is not None:
+        return profiles
     step = max((x.get("step", 0) for x in context.ranks.states.values()), default=0)
     lead_steps = 2 + math.ceil(LEAD_TIME_S / step_time)
     # One step is added, since the first only marks the start of the second.
     steps = max(math.ceil(PROFILE_DURATION_S / step_time) + 1, 3)
     steps = min(steps, protocol.MAX_PROFILE_STEPS)
     deadline = context.now + RESPONSE_TIMEOUT_S + (lead_steps + steps) * step_time
-    pending = PendingRequest(profiles.last_id + 1, kind, deadline, early)
+    pending = PendingRequest(profiles.last_id + 1, kind, deadline)
     context.add(Profile(pending.id, kind, step + lead_steps, steps))
     return profiles._replace(last_id=pending.id, pending=pending)
 
@@ -97,24 +80,6 @@ def request_baseline(
     if profiles.baseline is None and can_profile:
         return request(profiles, "learn", step_time, context)
     return profiles
-
-
-def request_early(
-    profiles: Profiles, diagnosis: Diagnosis, step_time: float, context: Context
-) -> Profiles:
-    """Requests a profile once the evidence of a slowdown is halfway to an alarm.
-
-    The alarm can then identify the straggler immediately. The result is discarded if no
-    alarm follows.
-    """
-    if diagnosis.kind != Kind.HEALTHY or profiles.baseline is None:
-        return profiles
-    if diagnosis.confidence >= 0.5:
-        return profiles._replace(early_result=None, cooldown_until=-math.inf)
-    if profiles.pending is not None or context.now <= profiles.early_cooldown_until:
-        return profiles
-    profiles = profiles._replace(early_cooldown_until=context.now + COOLDOWN_S)
-    return request(profiles, "profile", step_time, context, early=True)
 
 
 def receive_responses(profiles: Profiles, context: Context) -> Profiles:
@@ -171,11 +136,8 @@ def _evaluate(
     if diagnosis.kind == Kind.COMM_SLOW and "delay" in body:
         profiles, links = _diagnose_links(profiles, body, context)
         diagnosis = links._replace(evidence=f"{diagnosis.evidence}; {links.evidence}")
-    is_located = bool(diagnosis.ranks or diagnosis.links)
-    if answered.early:
-        return profiles._replace(early_result=diagnosis if is_located else None), None
     context.record("looked", str(diagnosis))
-    if not is_located:
+    if not (diagnosis.ranks or diagnosis.links):
         profiles = profiles._replace(cooldown_until=context.now + COOLDOWN_S)
     return profiles, diagnosis
 

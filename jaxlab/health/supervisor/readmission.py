@@ -2,6 +2,7 @@
 
 The test covers a slot's devices, its CPU and its links. It cannot see a fault that only
 the job's own work brings out, so a slot that passes is on probation: see `detection`.
+A straggler's slot needs no test if its rank turns out to be just as slow without it.
 """
 
 from collections.abc import Container, Mapping
@@ -10,9 +11,40 @@ import numpy as np
 
 from jaxlab.health import steer
 from jaxlab.health.detectors.slow_link import classify_matrix
+from jaxlab.health.detectors.straggler import SlowState
 from jaxlab.health.steer import Job, Slot
 from jaxlab.health.supervisor.actions import CheckSlot
 from jaxlab.health.supervisor.context import Context
+from jaxlab.health.supervisor.state import State
+from jaxlab.health.types import Diagnosis, format_list
+
+TRIAL = 40, 30.0
+"""The steps and seconds in which a rank that is slow by its work is named again."""
+LAG_MARGIN = 1.25
+"""Factor by which the lag of that work may vary."""
+
+
+def review_eviction(
+    state: State, diagnosis: Diagnosis, context: Context
+) -> State | None:
+    """Takes back the eviction of a straggler whose rank is slow on its new slot too.
+
+    Returns None if `diagnosis` does not show that.
+    """
+    stragglers = state.detectors.stragglers
+    ranks = [
+        rank
+        for rank, _, slowdown in state.job.suspects
+        if rank in diagnosis.ranks and stragglers.speedup - 1 > (slowdown - 1) / 2
+    ]
+    if not ranks or diagnosis.kind not in steer.SLOW_KINDS:
+        return None
+    text = f"rank {format_list(ranks)} is slow on any slot, so its work is the cause"
+    context.record("test", f"{text}; its former slot is a spare", passed=True)
+    return state._replace(
+        job=steer.acquit(state.job, ranks, LAG_MARGIN * stragglers.lag),
+        detectors=state.detectors._replace(stragglers=SlowState()),
+    )
 
 
 def check_evicted_slots(

@@ -1,6 +1,6 @@
 """Responds to a diagnosis: locates the fault, reports it, and restarts the job.
 
-`steer.decide` is the restart policy. These functions give it the cost of a restart,
+`steer.choose_recovery` is the policy. These functions give it the cost of a restart,
 read the stacks before the workers are killed, and hold it back in watch mode.
 """
 
@@ -90,7 +90,7 @@ def _suppress(state: State, diagnosis: Diagnosis) -> State:
 def _apply_policy(
     state: State, finding: Finding, certainty: Certainty, context: Context
 ) -> tuple[Job, Action]:
-    """Returns the result of `steer.decide`, with slow and broken slots evicted too."""
+    """Returns the policy's result, with slow and broken slots evicted too."""
     now = context.now
     config = context.settings.steer
     account = state.account
@@ -110,24 +110,40 @@ def _apply_policy(
     cost = estimate_cost(state, is_slow, context)
     if not is_slow and account.has_monitor and now - advanced_at >= cost:
         cost = 0.0  # the time before the diagnosis was lost too
-    slowdown = state.detectors.slowdown()
-    job, action = steer.decide(
-        state.job,
-        diagnosis,
-        now,
-        account.step,
-        slowdown,
-        config,
-        cost,
-        attempt,
-        certainty,
-    )
+    if is_slow and state.detectors.stragglers.lost >= cost:
+        cost = 0.0  # likewise
     slow_fault = state.detectors.slow_fault
+    slowdown = _estimate_slowdown(state, diagnosis if is_slow else slow_fault, context)
+    situation = steer.Situation(
+        now,
+        step=account.step,
+        slowdown=slowdown,
+        restart_cost=cost,
+        attempt=attempt,
+        certainty=certainty,
+    )
+    job, action = steer.choose_recovery(state.job, diagnosis, situation, config)
     if slow_fault and not is_slow and action.kind == "restart":
         action = steer.replace_straggler(job, action, slow_fault, now, slowdown, config)
     return hardware_history.evict_broken_slots(
         state.hardware, job, action, context.ranks.states, now, config
     )
+
+
+def _estimate_slowdown(
+    state: State, fault: Diagnosis | None, context: Context
+) -> float:
+    """Returns the factor by which the job would be faster without a slow `fault`.
+
+    A rank that was always late may be so by its work. Only a spare can test that
+    without a second restart, so the job shrinks only for a slowdown that was measured.
+    """
+    measured = state.detectors.slowdown()
+    ranks = fault.ranks if fault else ()
+    members = steer.next_members(state.job, ranks, context.now, context.settings.steer)
+    if len(members) < len(state.job.members):
+        return measured
+    return max(measured, state.detectors.stragglers.speedup)
 
 
 def estimate_cost(state: State, is_running: bool, context: Context) -> float:
@@ -244,14 +260,14 @@ def report(state: State, finding: Finding, context: Context) -> State:
 def _report_recovery(state: State, context: Context) -> State:
     if state.reported or state.suppressed:
         before = state.detectors.healthy_step
-        after = state.detectors.baseline.step
+        after = state.detectors.step_time()
         margin = context.settings.detect.min_slowdown
         context.record("healthy", describe_recovery(before, after, margin))
     return state._replace(reported=None, suppressed=frozenset())
 
 
 def describe_recovery(before: float, after: float, min_slowdown: float) -> str:
-    """Says how a warning ended, given the baseline step seconds before and after it."""
+    """Says how a warning ended, given the step seconds before and after it."""
     if after > before * (1 + min_slowdown):
         return (
             f"steps still take {format_ms(after)} instead of {format_ms(before)}; no "

@@ -3,20 +3,20 @@
 A signal to the supervisor terminates the job, and is passed on to the workers. If only
 a host (drained or preempted) or a single worker is asked to stop, all workers receive
 SIGTERM, and the job restarts afterwards. They get a grace period to checkpoint, and are
-then killed. Neither a stop nor a restart kills a save that is still writing, for up to
-`CHECKPOINT_GRACE_S`.
+then killed. The ranks that survive a crash get the same period for their exception
+handlers. A declared checkpoint extends it by up to `CHECKPOINT_GRACE_S`.
 """
 
 import math
+from collections.abc import Mapping
 
 from jaxlab.health import retries, steer
-from jaxlab.health.protocol import CHECKPOINT_GRACE_S
+from jaxlab.health.protocol import CHECKPOINT_GRACE_S, WorkerState
 from jaxlab.health.steer import Action, Job
 from jaxlab.health.supervisor import accounting
 from jaxlab.health.supervisor.actions import DrainOutput, Kill, Launch, Signal
-from jaxlab.health.supervisor.context import Context, Reports
-from jaxlab.health.supervisor.node.saves import MIN_BYTES
-from jaxlab.health.supervisor.phases.activity import is_blocked
+from jaxlab.health.supervisor.context import Context
+from jaxlab.health.supervisor.phases import activity
 from jaxlab.health.supervisor.reporting.event_log import Downtime
 from jaxlab.health.supervisor.state import (
     EXIT_STOPPED,
@@ -30,11 +30,14 @@ from jaxlab.health.supervisor.state import (
     WaitingForHosts,
     start_generation,
 )
+from jaxlab.health.types import Kind, Phase, format_list
 
 STEPS_TO_STOP = 3
 """Steps until the ranks have agreed on a step to save, and have reached it."""
 QUIET_WAIT_S = 3.0
 """Seconds for which a restart waits for a save before it logs that."""
+MAX_CHECK_INTERVAL_S = 2.0
+"""Maximum seconds between two readings of the stacks of ranks that may be saving."""
 LAST_OUTPUT_S = 1.0
 """Seconds for which the rest of a generation's output is displayed."""
 FINAL_OUTPUT_S = 60.0
@@ -64,7 +67,9 @@ def wait_for_exits(state: State, stop: Stopping, context: Context) -> State:
     if context.observation.signal and not stop.is_final:
         return begin_stop(state, context.observation.signal, context)
     if not context.ranks.all_exited():
-        is_saving = context.ranks.is_saving(now, is_stopping=True)
+        step = context.ranks.slowest_step()
+        has_trained_on = stop.is_extended and step != stop.extended_at_step
+        is_saving = context.ranks.is_saving(now) and not has_trained_on
         if now < stop.deadline and (is_saving or not stop.is_extended):
             return state
         if is_saving and not stop.is_extended:
@@ -74,7 +79,9 @@ def wait_for_exits(state: State, stop: Stopping, context: Context) -> State:
                 text += "; a second signal kills it"
             context.record("waiting", text)
             deadline = stop.deadline + CHECKPOINT_GRACE_S
-            stop = stop._replace(deadline=deadline, is_extended=True)
+            stop = stop._replace(
+                deadline=deadline, is_extended=True, extended_at_step=step
+            )
             return state._replace(stage=stop)
     context.add(DrainOutput(LAST_OUTPUT_S), Kill())
     if stop.is_final:
@@ -146,23 +153,27 @@ def give_up(reason: str, code: int = 1) -> Ending:
 
 def end_generation(state: State, then: Restart | Ending, context: Context) -> State:
     """Restarts or ends the job without a signal, once its saves are over."""
-    stage = Saving(then, context.now, context.now + CHECKPOINT_GRACE_S)
+    now = context.now
+    if any(context.ranks.exit_codes()) or context.observation.unreported:
+        since = min(state.departures.left_at.values(), default=now)
+        grace_until = since + context.settings.grace
+    else:
+        grace_until = -math.inf  # in a hang, no exception handler runs
+    stage = Saving(then, now, now + CHECKPOINT_GRACE_S, grace_until, worked_at=now)
     return state._replace(stage=stage)
 
 
 def wait_for_saves(state: State, stage: Saving, context: Context) -> State:
-    """Kills the workers once no rank is saving, or no save can finish any more."""
+    """Kills the workers once they have had their time, or only wait for a lost rank."""
     now = context.now
     waited = now - stage.since
-    is_saving = now < stage.deadline and context.ranks.is_saving(now, is_stopping=False)
-    has_lost_rank = any(context.ranks.exit_codes()) or context.observation.unreported
-    if is_saving and has_lost_rank and now - stage.checked_at >= waited / 4:
-        is_saving = not _are_saves_blocked(context)
-        stage = stage._replace(checked_at=now)
+    savers = _list_savers(state, stage, context)
+    is_saving = bool(savers)
+    if savers and now - stage.checked_at >= min(waited / 4, MAX_CHECK_INTERVAL_S):
+        stage, is_saving = _check_savers(stage, savers, context)
     if is_saving:
         if waited >= QUIET_WAIT_S and not stage.is_logged:
-            text = "a rank may still be saving, and gets up to "
-            context.record("waiting", f"{text}{CHECKPOINT_GRACE_S:g} s")
+            context.record("waiting", f"rank {format_list([*savers])} may be saving")
             stage = stage._replace(is_logged=True)
         return state._replace(stage=stage)
     if isinstance(stage.then, Ending):
@@ -171,25 +182,44 @@ def wait_for_saves(state: State, stage: Saving, context: Context) -> State:
     return _begin_backoff(state, stage.then, context)
 
 
-def _are_saves_blocked(context: Context) -> bool:
-    """Returns whether the ranks that have lately written only wait for a lost one.
+def _list_savers(
+    state: State, stage: Saving, context: Context
+) -> dict[int, WorkerState]:
+    """Returns the ranks that may have something to save, and still have time to."""
+    fault = state.job.suspicion.diagnosis if state.job.suspicion else None
+    savers = {}
+    for rank, x in context.ranks.select_running(context.now).items():
+        is_hung = fault and fault.kind != Kind.CRASH and rank in fault.ranks
+        has_no_step = x.get("phase") == Phase.STARTING and not x.get("exit_seq")
+        is_declared = x.get("phase") == Phase.CHECKPOINT
+        has_time = context.now < (stage.deadline if is_declared else stage.grace_until)
+        if has_time and not (is_hung or has_no_step):
+            savers[rank] = x
+    return savers
 
-    One reading could catch a save between two files, so a second has to agree.
+
+def _check_savers(
+    stage: Saving, savers: Mapping[int, WorkerState], context: Context
+) -> tuple[Saving, bool]:
+    """Returns whether any of the ranks does more than wait, by their stacks.
+
+    A copy from a device looks like a collective. So ranks that have been seen working
+    may wait for as long again, and a declared checkpoint for the grace period.
     """
-    savers = {rank: x for rank, x in context.ranks.states.items() if x.get("saving")}
-
-    def are_blocked(reports: Reports) -> bool:
-        return all(
-            rank in reports and is_blocked(reports[rank], state)
-            for rank, state in savers.items()
-        )
-
-    if not are_blocked(first := context.read_stacks()):
-        return False
-    if not are_blocked(second := context.read_stacks(number=1)):
-        return False
-    moved = (second[r].transfers.total - first[r].transfers.total for r in savers)
-    return max(moved) < MIN_BYTES
+    now = context.now
+    reports = context.read_stacks()
+    stage = stage._replace(checked_at=now)
+    if not all(activity.is_blocked(reports.get(r), x) for r, x in savers.items()):
+        return stage._replace(worked_at=now), True
+    patience = min(stage.worked_at - stage.since, context.settings.grace)
+    may_be_copying = any(
+        x.get("phase") == Phase.CHECKPOINT
+        and not activity.is_in_barrier(reports.get(r))
+        for r, x in savers.items()
+    )
+    if may_be_copying and math.isfinite(stage.grace_until):
+        patience = context.settings.grace
+    return stage, now - stage.worked_at < patience
 
 
 def _begin_backoff(state: State, restart: Restart, context: Context) -> State:

@@ -15,7 +15,7 @@ from jaxlab.health.supervisor import (
     restarts,
     root_cause,
 )
-from jaxlab.health.supervisor.context import Context
+from jaxlab.health.supervisor.context import Context, MissingReply
 from jaxlab.health.supervisor.observation import HOST_TIMEOUT_S
 from jaxlab.health.supervisor.root_cause import Finding
 from jaxlab.health.supervisor.state import Ending, State
@@ -57,7 +57,19 @@ def watch_job(state: State, context: Context) -> State:
         state, growth = _consider_growth(state, status, context)
         if growth is not None:
             return restarts.begin_stop(state, growth.reason, context, growth)
-    return _handle_faults(state, status, context)
+    num_actions = len(context.actions)
+    try:
+        return _handle_faults(state, status, context)
+    except MissingReply:
+        raise
+    except Exception as error:  # the supervisor's own fault must not end the job
+        del context.actions[num_actions:]
+        if not state.has_warned_of_error:
+            context.record("warning", f"hangs and stragglers may be missed: {error!r}")
+        account = state.account._replace(
+            samples=dict.fromkeys(state.account.samples, ())
+        )
+        return state._replace(account=account, has_warned_of_error=True)
 
 
 def _warn_of_unjoined_ranks(state: State, context: Context) -> State:
@@ -149,6 +161,8 @@ def _readmit_slots(state: State, context: Context) -> State:
     if not state.detectors.is_on_probation:
         untried = tuple(slot for slot in job.probation if slot not in job.members)
         job = job._replace(probation=untried)
+    if state.detectors.has_run(*readmission.TRIAL):
+        job = job._replace(suspects=())
     return state._replace(job=job, tested_at=tested_at)
 
 
@@ -188,4 +202,6 @@ def _handle_faults(state: State, status: JobStatus, context: Context) -> State:
         context.record("overdue", text, phase=phase, ranks=ranks, lines=lines)
     if verdict is None:
         return state
+    if reviewed := readmission.review_eviction(state, verdict.diagnosis, context):
+        return reviewed
     return responses.respond(state, verdict.diagnosis, verdict.certainty, context)

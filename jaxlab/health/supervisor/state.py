@@ -62,6 +62,8 @@ class Stopping(NamedTuple):
     """The restart for which the supervisor itself has stopped the job."""
     is_extended: bool = False
     """Whether a save has kept the workers alive past the grace period."""
+    extended_at_step: int | None = None
+    """The job's step at that time; a later one shows that this save is over."""
 
 
 class WaitingForHosts(NamedTuple):
@@ -77,6 +79,11 @@ class Saving(NamedTuple):
     then: Restart | Ending
     since: float
     deadline: float
+    """The end of the wait for a declared checkpoint."""
+    grace_until: float
+    """The end of the wait for any other rank."""
+    worked_at: float
+    """The last time at which a rank did more than wait."""
     is_logged: bool = False
     checked_at: float = -math.inf
     """The last time at which the ranks' stacks were read."""
@@ -162,6 +169,7 @@ class State(NamedTuple):
     has_no_better_order: bool = False
     """Whether no order of the ranks avoids the slow links."""
     has_warned_of_joining: bool = False
+    has_warned_of_error: bool = False
 
 
 def init_state(settings: Settings, job: Job, memory: Memory, now: float) -> State:

@@ -26,10 +26,10 @@ from jax.sharding import PartitionSpec as P
 from jaxlab.errors import UserError
 from jaxlab.health.measurement import profiler, status_file
 from jaxlab.health.measurement.recorder import Recorder, instrument, watch
-from jaxlab.health.measurement.status_file import read_job_status, read_status_file
 from jaxlab.health.types import Phase, RankSample, align
 from jaxlab.system.process import read_state
 from tests.health.support.signals import pause_process
+from tests.health.support.status import read_job_status, read_status_file
 from tests.support import ROOT
 from tests.support.waiting import PATIENCE_S, wait_until
 
@@ -277,12 +277,12 @@ def test_corrupt_header_is_rejected(recorder, at):
                 status_file._pack_with_crc(
                     status_file._HEADER,
                     status_file.MAGIC,
-                    3,
+                    4,
                     *struct.unpack("<IIIQ", b[12:32]),
                 )
                 + b[36:]
             ),
-            "version 3, not 2",
+            "version 4, not 3",
         ),
     ],
 )

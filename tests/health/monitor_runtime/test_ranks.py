@@ -93,6 +93,57 @@ with monitor() as health:
             load()
         float(step_fn(0.0, False))
 """
+NO_PREEMPTION_SERVICE = """
+import signal, sys
+import jax
+from jaxlab.health import monitor
+
+address, rank = sys.argv[1], int(sys.argv[2])
+jax.config.update("jax_enable_preemption_service", False)
+jax.distributed.initialize(address, 2, rank)
+jax.devices()
+steps = 0
+with monitor() as health:
+    while not health.should_save():
+        steps += 1
+        if rank == 1 and steps == 3:
+            signal.raise_signal(signal.SIGTERM)
+print(steps)
+"""
+MEETS_IN_THE_LOADER = """
+import itertools, sys, time
+import jax, numpy as np
+from jax.experimental.multihost_utils import process_allgather
+from jaxlab.health import monitor
+
+address, rank = sys.argv[1], int(sys.argv[2])
+jax.distributed.initialize(address, 2, rank)
+
+def load():
+    for number in itertools.count():
+        time.sleep(0.4 * rank)
+        found = [x.ranks for x in health.findings if x.ranks and x.cause == "input"]
+        if process_allgather(np.array(bool(found) or number > 200)).any():
+            return print(found)
+        yield 1.0
+
+with monitor() as health:
+    step = health.wrap(jax.jit(lambda x: x + 1))
+    for batch in health.iterate(load()):
+        float(step(batch))
+"""
+
+
+@pytest.mark.slow
+def test_ranks_agree_on_sigterm_without_the_preemption_service(tmp_path):
+    outputs = run_ranks(NO_PREEMPTION_SERVICE, 2, tmp_path)
+    assert [out.splitlines()[-1] for out, _ in outputs] == ["3", "3"]
+
+
+@pytest.mark.slow
+def test_wait_in_a_host_collective_is_not_the_waiting_ranks_own(tmp_path):
+    (out, errors), _ = run_ranks(MEETS_IN_THE_LOADER, 2, tmp_path)
+    assert out.splitlines()[-1] == "[(1,)]", errors
 
 
 @pytest.mark.slow

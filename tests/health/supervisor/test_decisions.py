@@ -18,7 +18,6 @@ from jaxlab.health.supervisor.decisions import REPLY_TIMEOUT_S, decide
 from jaxlab.health.supervisor.detection import Memory, should_defer
 from jaxlab.health.supervisor.diagnostics.stack_report import RankDiagnostics
 from jaxlab.health.supervisor.diagnostics.stacks import Frame, Process, Thread
-from jaxlab.health.supervisor.diagnostics.transfers import Transfers
 from jaxlab.health.supervisor.hardware_history import HostEvent
 from jaxlab.health.supervisor.observation import Observation, Ranks
 from jaxlab.health.supervisor.responses import describe_recovery, estimate_cost
@@ -38,13 +37,14 @@ RUNNING = {"pid": 7, "code": None, "stopped": False}
 KILLED = RUNNING | {"code": -SIGKILL}
 IN_STEP = RUNNING | dict(heartbeat=0, progress=0, enter_seq=2, exit_seq=1, step=1)
 IN_STEP |= {"phase": Phase.STEP, "samples": []}
+SAVING = IN_STEP | {"phase": Phase.CHECKPOINT, "enter_seq": 1}
 
 
-def make_report(*files, transferred=0):
+def make_report(*files, wait="futex_wait"):
     """Returns a rank whose threads are in these files, the main one first."""
     threads = tuple(Thread("", (Frame("f", file, 1),)) for file in files)
-    process = Process(7, "python", "S", "futex_wait", threads)
-    return RankDiagnostics((process,), transfers=Transfers(transferred))
+    process = Process(7, "python", "S", wait, threads)
+    return RankDiagnostics((process,))
 
 
 class Supervised:
@@ -165,12 +165,19 @@ def test_preempted_job_restarts_or_waits_and_gives_up(least, event):
 
 def test_stop_is_extended_only_while_a_rank_saves():
     job = Supervised(SLOTS[:1])
-    saving = RUNNING | {"saving": True}
     for now in 1.0, 21.0, 100.0:
-        job.see(now, saving, signal="SIGUSR1")
+        job.see(now, SAVING, signal="SIGUSR1")
     assert job.select(actions.Signal) == [("SIGUSR1",)] and not job.select(actions.Kill)
-    job.see(101.0, RUNNING, signal="SIGUSR1")
+    job.see(101.0, IN_STEP, signal="SIGUSR1")
     assert job.events == ["stop", "waiting", "stopped"] and job.select(actions.Kill)
+
+
+def test_job_that_saves_in_every_step_does_not_delay_a_stop():
+    job = Supervised(SLOTS[:1])
+    for step, now in enumerate([1.0, 21.0, 22.0]):
+        sample = step, now - 1, now, now, Phase.STEP, 0.0
+        job.see(now, SAVING | {"samples": [sample]}, signal="SIGTERM")
+    assert job.events == ["stop", "waiting", "stopped"]
 
 
 @pytest.mark.parametrize(("save_age", "unsaved"), [(1.0, 0.0), (50.0, 70.0)])
@@ -197,32 +204,52 @@ ORBAX_BARRIER = "/site-packages/orbax/checkpoint/multihost.py"
 IDLE = "/python3.12/threading.py"
 
 
+ALLGATHER = "/site-packages/jax/experimental/multihost_utils.py"
+FETCHES = "/jax/_src/array.py"
+
+
+def wait_for_kill(entry, choose_files):
+    """Returns the seconds from one rank's death until the other is killed."""
+    job = Supervised(SLOTS[:2])
+    for seconds in *range(25), 599, 600:
+        report = make_report(*choose_files(seconds), wait="")
+        job.answer = lambda request, report=report: {0: report}
+        if job.see(1.0 + seconds, entry, KILLED).select(actions.Kill):
+            return seconds
+    return math.inf
+
+
 @pytest.mark.parametrize(
-    ("entry", "files", "rate", "is_awaited"),
+    ("entry", "files", "seconds"),
     [
-        (IN_STEP, ["train.py", IDLE], 0, False),  # its save is over
-        (IN_STEP, ["train.py", ORBAX_BARRIER], 0, False),  # it needs the dead rank
-        (IN_STEP | {"enter_seq": 1, "saved": 1.0}, ["data.py"], 0, False),
-        (IN_STEP | {"enter_seq": 1}, ["save.py"], 0, True),  # it declares no saves
-        (RUNNING, [IDLE, ORBAX_BARRIER], 0, False),
-        (RUNNING | {"finished": True}, ["/jax/_src/distributed.py"], 0, False),
-        (IN_STEP, ["train.py", "save.py"], 0, True),  # a thread of its own saves
-        (IN_STEP, ["train.py", "/python3.12/selectors.py"], 0, True),
-        (IN_STEP, ["train.py", IDLE], 10**6, True),  # a native thread writes
-        (IN_STEP | {"phase": Phase.CHECKPOINT}, ["/jax/_src/array.py"], 0, True),
-        (RUNNING, ["/jax/_src/array.py"], 0, True),  # it may fetch the next array
-        (IN_STEP, [], 0, True),  # its stacks cannot be read
+        (IN_STEP, [FETCHES, "loader.py"], 0),  # its step needs the dead rank
+        (IN_STEP, [], 0),  # its stacks cannot be read
+        (RUNNING, [ALLGATHER], 0),
+        (RUNNING, [IDLE, ORBAX_BARRIER], 0),
+        (SAVING, [ORBAX_BARRIER], 0),
+        (SAVING, [ALLGATHER], 0),
+        (RUNNING | {"code": 1}, ["save.py"], 0),  # it has exited
+        (RUNNING | {"finished": True}, ["/jax/_src/distributed.py"], 0),
+        (RUNNING | {"stopped": True}, ["save.py"], 0),
+        (RUNNING | {"code": 1, "exited": False}, [IDLE, IDLE], 0),
+        (IN_STEP | {"phase": Phase.STARTING, "exit_seq": 0}, ["data.py"], 0),
+        (IN_STEP, ["save.py"], 20),  # an exception handler
+        (IN_STEP | {"saved": 1.0}, ["save.py"], 20),
+        (RUNNING, [IDLE, "save.py"], 20),
+        (RUNNING, [], 20),
+        (RUNNING | {"code": 1, "exited": False}, [IDLE, "save.py"], 20),
+        (SAVING, [FETCHES], 20),
+        (SAVING, ["save.py"], 600),
     ],
 )
-def test_kill_waits_only_for_a_save_that_can_go_on(entry, files, rate, is_awaited):
-    job = Supervised(SLOTS[:2])
-    job.answer = lambda request: {
-        0: make_report(*files, transferred=rate * getattr(request, "number", 0))
-    }
-    job.see(1.0, entry | {"saving": True}, KILLED)
-    assert bool(job.select(actions.Kill)) != is_awaited
-    if is_awaited:
-        assert job.see(2.0, entry, KILLED).select(actions.Kill)
+def test_survivor_of_a_kill_gets_time_unless_it_only_waits(entry, files, seconds):
+    assert wait_for_kill(entry, lambda _: files) == seconds
+
+
+def test_handler_may_fetch_an_array_between_two_files():
+    files = {4: [FETCHES], 5: [FETCHES]}
+    assert wait_for_kill(IN_STEP, lambda t: files.get(t, ["save.py"])) == 20
+    assert wait_for_kill(IN_STEP, lambda t: [FETCHES if t else "data.py"]) == 1
 
 
 def test_evicted_slot_is_not_tested_while_its_hardware_is_broken():
@@ -317,9 +344,10 @@ class History:
     def describe(self, rank):
         age = self.now - self.began
         entry = IN_STEP | {"rank": rank, "progress": age, "step": self.step}
-        entry |= {"saving": age < self.saves_for and rank != self.victim}
+        if age < self.saves_for and rank != self.victim:
+            entry |= {"phase": Phase.CHECKPOINT}
         if self.fate == "finish" or (self.is_signaled and self.obeys):
-            return entry | {"code": 0, "saving": False}
+            return entry | {"code": 0}
         own = {
             "kill": {"code": -SIGKILL},
             "error": {"code": 1},

@@ -9,10 +9,11 @@ from jaxlab.health.protocol import parse_hello
 from jaxlab.health.steer import (
     Action,
     Job,
+    Situation,
     Slot,
     SteerConfig,
     apply_restart,
-    decide,
+    choose_recovery,
     readmit,
 )
 from jaxlab.health.supervisor.hardware_history import (
@@ -58,7 +59,7 @@ def annotate(tmp_path):
     def decide_with_history(
         diagnosis, now=0.0, job=JOB, rows=None, step=0, config=CONFIG
     ):
-        job, action = decide(job, diagnosis, now, step, config=config)
+        job, action = choose_recovery(job, diagnosis, Situation(now, step), config)
         return evict_broken_slots(history, job, action, rows or {}, now, config)
 
     record_and_annotate.decide = decide_with_history
@@ -141,17 +142,6 @@ def test_broken_slots_are_kept_if_too_few_remain(annotate):
     job = Job(SLOTS[1:])
     annotate(CRASH, FELL_OFF_BUS._replace(slot=None), job=job)
     assert annotate.decide(CRASH, job=job)[1].members == job.members
-
-
-def test_fixed_size_program_gets_its_slots_back(annotate):
-    eviction = Action("restart", "frozen", SLOTS[:3], SLOTS[3:])
-    job = apply_restart(JOB, eviction, 0.0, 5)
-    job, action = annotate.decide(CRASH._replace(ranks=(0,)), 1.0, job, step=5)
-    assert action.members == SLOTS and job.needed == 4
-    # Such a program keeps even its broken slots.
-    annotate(CRASH, FELL_OFF_BUS, job=apply_restart(job, action, 1.0, 5), now=2.0)
-    job = apply_restart(job, action, 1.0, 5)
-    assert annotate.decide(CRASH, 2.0, job, step=9)[1].members == SLOTS
 
 
 def test_repeated_event_is_logged_once(annotate):

@@ -100,7 +100,7 @@ def is_given_up(monitor, prints, stores, resumes, is_error):
     history = retries.Retries()
     for number in range(1, 10):
         step = 30 * number if resumes else 30
-        state = {"has_saved": stores == "saves", "has_written": bool(stores)}
+        state = {"written": {"": 0, "little": 4096, "saves": 2**20}[stores]}
         if monitor:
             state |= {"phase": 1, "step": step if monitor == "numbered" else 30}
             state["pauses"] = {"counts_from_zero": monitor != "numbered"}

@@ -38,8 +38,8 @@ SCRIPTS = {
     "filter": "{train} | {python} -c 'import sys; print(sys.stdin.read())'",
     "exit trap": "trap 'echo done' EXIT; {train}",
     "forwarding trap": "trap 'kill $!' TERM; {train} & wait; wait",
-    "earlier python": "{python} -c pass; {train}; sleep 3600",
-    "loop": "while true; do {train}; sleep 3600; done",
+    "earlier python": "{python} -c pass; {train}",
+    "copy": "{train}; mv checkpoint local; sleep 0.5; cp local checkpoint",
 }
 
 
@@ -90,10 +90,15 @@ def test_program_gets_the_received_signal_unless_it_handles_only_sigterm(
 
 
 @pytest.mark.parametrize("name", SCRIPTS)
-def test_script_is_stopped_only_after_its_program_has_saved(name, tmp_path):
+def test_script_outlives_a_program_that_saves(name, tmp_path):
     train = f"{sys.executable} train.py SIGTERM"
     script = SCRIPTS[name].format(train=train, python=sys.executable)
     assert stop(script, SIGTERM, tmp_path) == [SIGTERM]
+
+
+def test_script_is_stopped_once_a_program_without_a_handler_is_gone(tmp_path):
+    script = f"while true; do {sys.executable} train.py; sleep 3600; done"
+    assert stop(script, SIGTERM, tmp_path) is None
 
 
 def test_tee_outlives_a_program_without_the_hook(tmp_path):

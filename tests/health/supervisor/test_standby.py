@@ -1,5 +1,6 @@
 """Tests that a standby acts like a cold start, and never runs beside its rank."""
 
+import shutil
 import signal
 import subprocess
 import sys
@@ -169,6 +170,44 @@ def test_edit_starts_cold_once(host):
     assert host.check_cold_start("helper.py has changed")["value"] == 22
     host.wait_for_standby()
     assert host.start()["waited"]
+
+
+@pytest.mark.parametrize("exists", [True, False])
+def test_edit_of_a_file_that_was_read_starts_cold_once(host, exists):
+    if exists:
+        (host.folder / "settings").write_text("1")
+    read = "helper.VALUE = int(Path('settings').read_text())"
+    read = f"with contextlib.suppress(OSError): {read}"
+    log = "Path('log').write_text('imported'); Path('log').read_text()"
+    host.write(f"import contextlib; from pathlib import Path\n{read}\n{log}\n{CALL}")
+    host.start()
+    host.wait_for_standby()
+    (host.folder / "settings").write_text("22")
+    assert host.check_cold_start("settings has changed")["value"] == 22
+    host.wait_for_standby()
+    (host.folder / "log").write_text("trained")
+    assert host.start()["waited"]
+
+
+def test_status_files_outlive_their_cleaning(host):
+    host.write(f"{CALL}; import signal; signal.signal(signal.SIGTERM, print)")
+    host.start()
+    host.wait_for_standby()
+    for _ in range(2):
+        host.pool.poll()
+        shutil.rmtree(host.folder / "status")
+        host.pool.poll()
+        assert host.pool.workers[0].entry["listens"]
+    assert host.start()["waited"]
+
+
+@pytest.mark.parametrize("own", [None, "/own"])
+def test_compilation_cache_of_the_user_comes_first(host, monkeypatch, own):
+    monkeypatch.delenv("JAX_COMPILATION_CACHE_DIR", raising=False)
+    if own:
+        monkeypatch.setenv("JAX_COMPILATION_CACHE_DIR", own)
+    row = host.start(standby=False, **{protocol.CACHE_ENV: "/job"})
+    assert row["JAX_COMPILATION_CACHE_DIR"] == (own or "/job")
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])

@@ -10,10 +10,14 @@ from benchmarks.health.support.simulated import (
     Cluster,
     Fault,
     Program,
+    run_decisions,
     simulate,
     supervise,
 )
+from jaxlab.health.detectors import straggler
 from jaxlab.health.steer import SteerConfig
+from jaxlab.health.supervisor.context import Settings
+from jaxlab.health.supervisor.detection import Memory
 from tests.health.support.agents import supervise_by_messages
 
 TRANSIENT = "crash", "error", "stop", "hang"
@@ -127,14 +131,12 @@ def test_timeout_is_not_undercut():
     assert job.select("diagnosis") and not job.select("restart")
 
 
-@pytest.mark.parametrize(("sizes", "warnings"), [(None, 1), ((2, 3), 0)])
-def test_job_that_shrinks_warns_unless_its_sizes_were_chosen(sizes, warnings, tmp_path):
+@pytest.mark.parametrize(("sizes", "size"), [(None, 3), ((2, 3), 2)])
+def test_job_shrinks_only_to_a_size_that_was_chosen(sizes, size, tmp_path):
     job = Cluster(Program(steps=60, step_time=2.0, ranks=2), [Fault("slow", 25, 6.0)])
     job.sizes = sizes
     supervise_by_messages(job, tmp_path)
-    texts = [event["text"] for event in job.select("warning")]
-    assert len(job.members) == 2 and len(texts) == warnings
-    assert all("global batch" in text and "--sizes 3" in text for text in texts)
+    assert len(job.members) == size and outcome(job) == "done"
 
 
 def test_rerun_continues_the_generations_and_so_keeps_the_logs(tmp_path):
@@ -189,3 +191,57 @@ def test_repaired_slot_returns_and_stays():
     job, results = run_with_fault("starved", until=200.0)
     assert results[-2:] == [False, True]
     assert job.generation == 2 and "a" in job.members
+
+
+@pytest.mark.parametrize("factor", [1.3, 8.0])
+@pytest.mark.parametrize("onset", [1, 5, 100])
+def test_slow_host_costs_a_fifth_of_what_it_costs_a_loop(onset, factor):
+    program = Program(steps=600, step_time=1.0)
+    job = simulate(program, Fault("slow", onset, factor - 1))
+    named = job.select("diagnosis")[0]
+    assert named["ranks"] == (0,) and named["step"] <= onset + 20
+    assert job.generation == 1 and "a" not in job.members
+    assert job.seconds_lost < (program.steps - onset) * (factor - 1) / 5
+
+
+class HeavyRank(Cluster):
+    """One rank has a second of further work in each step, on whichever host it is."""
+
+    rank = 0
+
+    def _arrival(self, host):
+        return super()._arrival(host) + (self.members[host] == self.rank)
+
+
+@pytest.mark.parametrize("rank", [0, 2])
+@pytest.mark.parametrize("sizes", [(), (2,)])
+def test_rank_that_is_slow_by_its_work_costs_one_restart_and_no_slot(rank, sizes):
+    program = Program(steps=200, step_time=1.0, ranks=3, sizes=sizes)
+    job = HeavyRank(program, [Fault("crash", 120, host="b")])
+    job.rank = rank
+    *_, last = run_decisions(job, Settings(), Memory({}))
+    causes = [x["text"] for x in job.select("restart")]
+    assert len(causes) == 2 and "SLOW" in causes[0] and "SLOW" not in causes[1]
+    assert outcome(job) == "done" and len(job.members) == 3
+    assert len(last.job.spares) == 1 and not last.job.evicted
+
+
+def test_job_does_not_shrink_for_a_rank_that_was_always_late():
+    job = HeavyRank(Program(steps=100, step_time=1.0, ranks=3, sizes=(4,)), [])
+    supervise(job)
+    assert job.select("diagnosis") and job.generation == 0
+
+
+def test_host_of_a_rank_with_more_work_is_still_replaced_if_it_slows_down():
+    program = Program(steps=250, step_time=1.0, ranks=3)
+    job = HeavyRank(program, [Fault("slow", 120, 2.0, host="b")])
+    supervise(job)
+    assert job.generation == 2 and "b" not in job.members
+
+
+def test_error_in_a_detector_does_not_end_the_job(monkeypatch):
+    monkeypatch.setattr(straggler, "update_slow", lambda *_: 1 / 0)
+    job = simulate(Program(steps=40), Fault("crash", 25))
+    assert outcome(job) == "done" and job.generation == 1
+    assert all("ZeroDivisionError" in x["text"] for x in job.select("warning"))
+    assert len(job.select("warning")) == 2

@@ -268,37 +268,19 @@ def test_instrumented_program_is_not_polled():
     assert not job.requests
 
 
-def test_job_that_fails_when_shrunk_is_restored_to_full_size():
+@pytest.mark.parametrize(("sizes", "least"), [((2,), 1), (None, 2)])
+def test_straggler_is_kept_if_job_cannot_shrink(sizes, least):
     job = Job((Slot("a", 0), Slot("a", 1)))
-    hang = Diagnosis(Kind.FROZEN, (1,), (), "rank", "stopped", 1.0)
-    at_once = steer.SteerConfig(evict_after=0.0, crashes=1)
-    for now in (0.0, 1.0):
-        job, action = steer.decide(job, hang, now, config=at_once)
-    job = steer.apply_restart(job, action, 1.0, 0)
-    assert job.members == (Slot("a", 0),)
-    crash = Diagnosis(Kind.CRASH, (0,), (), "rank", "exit code 1", 1.0)
-    gone = job._replace(absent=frozenset("a"), spares=(Slot("b", 0),))
-    assert Slot("a", 1) not in steer.decide(gone, crash, 20.0)[1].members
-    job, action = steer.decide(job, crash, 20.0)
-    assert action.members == (Slot("a", 0), Slot("a", 1))
-    assert "fails with 1" in action.reason
-    job = steer.apply_restart(job, action, 20.0, 0)
-    for now in (900.0, 901.0):  # the smaller size is not tried again
-        job, action = steer.decide(job, hang, now, config=at_once)
-    assert action.kind == "restart" and action.members == job.members
-    assert steer.from_json(steer.to_json(job)).needed == 2
-
-
-@pytest.mark.parametrize(("needed", "least"), [(2, 1), (0, 2)])
-def test_straggler_is_kept_if_job_cannot_shrink(needed, least):
-    job = Job((Slot("a", 0), Slot("a", 1)), needed=needed)
     slow = Diagnosis(Kind.NONCOMM_SLOW, (1,), (), "rank", "a quota", 1.0)
-    config = steer.SteerConfig(least=least, evict_after=0.0)
-    assert steer.decide(job, slow, 0.0, 0, 50.0, config)[1].kind == "continue"
-    with_spare = job._replace(spares=(Slot("b", 0),))
-    assert steer.decide(with_spare, slow, 0.0, 0, 50.0, config)[1].evict == (
-        Slot("a", 1),
+    config = steer.SteerConfig(sizes=sizes, least=least, evict_after=0.0)
+    assert (
+        steer.choose_recovery(job, slow, steer.Situation(0.0, 0, 50.0), config)[1].kind
+        == "continue"
     )
+    with_spare = job._replace(spares=(Slot("b", 0),))
+    assert steer.choose_recovery(
+        with_spare, slow, steer.Situation(0.0, 0, 50.0), config
+    )[1].evict == (Slot("a", 1),)
 
 
 def test_futex_wait_is_recognized_on_all_kernels():

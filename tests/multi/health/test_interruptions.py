@@ -25,7 +25,7 @@ while not pathlib.Path("enough").exists():
     time.sleep(0.05)
 """
 SAVES_WITH_ORBAX = """
-import os, pathlib, signal, sys, threading, time
+import contextlib, os, pathlib, signal, sys, threading, time
 
 if "JAXLAB_HEALTH_RESTART" in os.environ:
     sys.exit()
@@ -33,6 +33,7 @@ if os.environ.get("JAX_PROCESS_ID") == "1":
     time.sleep(3600)
 import numpy as np
 import orbax.checkpoint as ocp
+from jaxlab.health import start_monitor
 
 class SlowStorage(ocp.StandardCheckpointHandler):
     async def async_save(self, directory, *args, **kwargs):
@@ -53,13 +54,18 @@ class Save(ocp.args.StandardSave): ...
 @ocp.args.register_with_handler(SlowStorage, for_restore=True)
 class Restore(ocp.args.StandardRestore): ...
 
+health = start_monitor() if sys.argv[1] in ("both", "agent") else None
+
 def stop(*_):
-    saver.wait_until_finished()
+    with health.pause("checkpoint") if health else contextlib.nullcontext():
+        saver.wait_until_finished()
     sys.exit()
 
 signal.signal(signal.SIGTERM, stop)
 saver = ocp.AsyncCheckpointer(SlowStorage())
 saver.save(os.path.abspath("checkpoint"), args=Save({"w": np.arange(9)}))
+if sys.argv[1] == "peer":
+    stop()
 while sys.argv[1] != "error" or not os.path.exists("saving"):
     time.sleep(0.05)
 # orbax cannot commit once Python has shut its executors down.
@@ -69,9 +75,11 @@ raise ValueError("a corrupt batch")
 
 
 @pytest.mark.parametrize("event", ["both", "peer", *map(campaign, ["agent", "error"])])
-def test_asynchronous_save_outlasts_the_grace_period(event, job, tmp_path):
+def test_asynchronous_save_is_completed(event, job, tmp_path):
+    """The save is declared on a stop, and has only the grace period after a crash."""
+    options = ["--grace", "120"] if event in ("peer", "error") else []
     command = [sys.executable, "-c", SAVES_WITH_ORBAX, event]
-    supervised = job(processes=2 if event == "peer" else 1, command=command)
+    supervised = job(*options, processes=2 if event == "peer" else 1, command=command)
     pids = supervised.pids(0)
     wait_until((tmp_path / "saving").exists, running=[supervised.process])
     if event in ("agent", "both"):

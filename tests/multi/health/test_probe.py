@@ -27,8 +27,9 @@ from jaxlab.health.detectors.hang import detect_stall
 from jaxlab.health.detectors.slow_link import classify_matrix
 from jaxlab.health.measurement import link_probe
 from jaxlab.health.measurement.socket_probe import tcp_listener, tcp_probe
-from jaxlab.health.measurement.status_file import read_job_status, read_status_file
+from jaxlab.health.measurement.status_file import read_status_file
 from jaxlab.health.types import Baseline, DetectConfig, Kind, Phase, align
+from tests.health.support.status import read_job_status
 from tests.support.cases import campaign
 from tests.support.waiting import PATIENCE_S, wait_until
 

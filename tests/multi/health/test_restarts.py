@@ -9,7 +9,14 @@ import sys
 import pytest
 
 from jaxlab.health.monitor_runtime.overview import decode_overview
-from tests.health.support.jobs import AT_ONCE, IDLE, TIMEOUT_S, job, root_causes
+from tests.health.support.jobs import (
+    AT_ONCE,
+    IDLE,
+    IGNORE_LOAD,
+    TIMEOUT_S,
+    job,
+    root_causes,
+)
 
 __all__ = ["job"]  # a fixture
 
@@ -60,12 +67,80 @@ with monitor("monitor", profile="never") as health:
         if is_stopping:
             break
 """
+PLACES_BATCHES = """
+import os, signal, sys, time
+import jax, numpy as np
+from jaxlab.health import start_monitor
+
+if "JAXLAB_HEALTH_RESTART" in os.environ:
+    sys.exit()
+jax.distributed.initialize()
+rows = jax.NamedSharding(jax.sharding.Mesh(jax.devices(), "data"), jax.P("data"))
+health = start_monitor()
+train_step = health.wrap(jax.jit(lambda w, x: w + x.mean()))
+fault = sys.argv[1] if jax.process_index() == 1 else ""
+w = 0.0
+try:
+    for step in range(10**6):
+        time.sleep(0.8 if fault == "slow" else 0.02)
+        if fault == "hang" and step == 30:
+            time.sleep(3600)
+        if fault == "kill" and step == 30:
+            os.kill(os.getpid(), signal.SIGKILL)
+        x = jax.device_put(np.ones(jax.device_count(), "float32"), rows)
+        w = jax.block_until_ready(train_step(w, x))
+        with health.pause("checkpoint"):
+            pass
+except Exception:
+    time.sleep(3)
+    open("saved", "w").close()
+    raise
+"""
+COMPILES = """
+import os, signal, jax
+jax.config.update("jax_persistent_cache_min_compile_time_secs", 0)
+jax.monitoring.register_event_listener(lambda event: print(event, flush=True))
+jax.jit(lambda x: x + 1)(1.0)
+if "JAXLAB_HEALTH_RESTART" not in os.environ:
+    os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["slow", "hang"])
+def test_rank_that_waits_in_device_put_is_not_blamed(fault, job):
+    """The slow rank is so from the start, and the job saves in every step."""
+    options = ["--recovery.evict-after", "0"] if fault == "slow" else AT_ONCE
+    command = [sys.executable, "-c", PLACES_BATCHES, fault]
+    supervised = job(*options, "--sizes", "2", processes=3, command=command)
+    assert supervised.process.wait(TIMEOUT_S) == 0
+    assert root_causes(supervised) == [(f"noncomm_{fault}", [1])]
+    assert ("local:2" in supervised.events("start")[1]["text"]) == (fault == "slow")
+
+
+@pytest.mark.slow
+def test_exception_handler_saves_after_a_kill(job, tmp_path):
+    command = [sys.executable, "-c", PLACES_BATCHES, "kill"]
+    supervised = job(
+        *IGNORE_LOAD.split(), "--grace", "120", processes=2, command=command
+    )
+    assert supervised.process.wait(TIMEOUT_S) == 0
+    assert (tmp_path / "saved").exists()
+
+
+@pytest.mark.slow
+def test_restart_does_not_compile_again(job, monkeypatch):
+    monkeypatch.delenv("JAX_COMPILATION_CACHE_DIR", raising=False)
+    supervised = job(processes=1, command=[sys.executable, "-c", COMPILES])
+    assert supervised.process.wait(TIMEOUT_S) == 0
+    logs = [(supervised.health / f"logs/g{i}-r0.log").read_text() for i in (0, 1)]
+    assert ["cache_hits" in log for log in logs] == [False, True]
 
 
 @pytest.mark.slow
 def test_slow_job_saves_before_its_restart(job):
     command = [sys.executable, "-c", SLOW_UNTIL_RESTARTED]
-    supervised = job("--grace", "60", processes=2, command=command)
+    supervised = job("--grace", "60", "--sizes", "1", "2", processes=2, command=command)
     assert supervised.process.wait(TIMEOUT_S) == 0
     assert root_causes(supervised) == [("noncomm_slow", [1])]
     logs = [(supervised.health / f"logs/g{i}-r0.log").read_text() for i in (0, 1)]

@@ -96,7 +96,11 @@ def find_anomalies(times: StepTimes, *, brief: bool = False) -> list[Finding]:
 
 
 def update_findings(
-    state: FindingsState, times: StepTimes, *, interval: float = 0.5
+    state: FindingsState,
+    times: StepTimes,
+    *,
+    interval: float = 0.5,
+    max_unit: float = MAX_UNIT_S,
 ) -> tuple[FindingsState, list[Finding]]:
     """Feeds further steps to the detectors; returns the findings not yet reported.
 
@@ -108,6 +112,7 @@ def update_findings(
         state: `FindingsState()`, or the result of the previous call.
         times: any number of new steps.
         interval: seconds of steps to collect before the detectors run again.
+        max_unit: limits the seconds that a finding must cost, which grow with the run.
     """
     if not len(times.steps):
         return state, []
@@ -122,7 +127,7 @@ def update_findings(
     is_due = state.clock - state.judged_at >= interval or len(state.pending) > 1000
     if not is_due or state.count - CONTEXT <= state.summarized:
         return state, findings
-    state = _summarize_pending(state)
+    state = _summarize_pending(state, max_unit)
     for anomaly in state.current:
         state, is_new = _remember(state, anomaly)
         if is_new:
@@ -131,7 +136,7 @@ def update_findings(
     return state, findings
 
 
-def _summarize_pending(state: FindingsState) -> FindingsState:
+def _summarize_pending(state: FindingsState, max_unit: float) -> FindingsState:
     """Moves the pending steps into the tables, and runs the detectors."""
     pending = concatenate_times(state.pending)
     first = state.count - len(pending.steps)
@@ -149,7 +154,7 @@ def _summarize_pending(state: FindingsState) -> FindingsState:
         summarized=end,
         table=history.merge_old_rows(table),
         stalls=history.select_rows(stalls, kept),
-        current=tuple(run_detectors(table, stalls, brief=False)),
+        current=tuple(run_detectors(table, stalls, brief=False, max_unit=max_unit)),
     )
 
 
@@ -160,12 +165,14 @@ def choose_unit(seconds: float, brief: bool = False) -> float:
     return min(max(seconds / RUN_UNITS, 1.0), MAX_UNIT_S)
 
 
-def run_detectors(table: Table, stalls: Table, brief: bool) -> list[Anomaly]:
+def run_detectors(
+    table: Table, stalls: Table, brief: bool, max_unit: float = MAX_UNIT_S
+) -> list[Anomaly]:
     """Returns the anomalies of the step time, each in its most specific description."""
     if not len(table.start):
         return []
     seconds = float(table.sums["seconds"].sum())
-    unit = choose_unit(seconds, brief)
+    unit = min(choose_unit(seconds, brief), max_unit)
     min_steps = min(max(len(table.start) // 2, 3), MIN_STEPS) if brief else MIN_STEPS
     anomalies: list[Anomaly] = []
     for found in (

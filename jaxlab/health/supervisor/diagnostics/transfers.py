@@ -20,11 +20,10 @@ _INET_DIAG_INFO = 2
 _ESTABLISHED = 1 << 1
 _HEADER = struct.Struct("=IHH8x")  # nlmsghdr: length, type, flags
 _REQUEST = struct.Struct("=BBBxI48x")  # inet_diag_req_v2: family, protocol, ext, states
-_CONNECTION = struct.Struct("=6xH60xI")  # inet_diag_msg: remote port, inode
+_CONNECTION = struct.Struct("=68xI")  # inet_diag_msg: inode
 _ATTRIBUTE = struct.Struct("=HH")  # rtattr: length, type
 _TCP_INFO = struct.Struct("=120xQQ")  # bytes_acked, bytes_received
 _TIMEOUT_S = 1.0
-_EPHEMERAL_PORTS = Path("/proc/sys/net/ipv4/ip_local_port_range")
 
 
 class Transfers(NamedTuple):
@@ -36,20 +35,13 @@ class Transfers(NamedTuple):
     """Written by their main threads, as opposed to a thread that logs a status."""
 
 
-class _Connection(NamedTuple):
-    inode: int
-    remote_port: int
-    sent: int
-    received: int
-
-
 def read_transfers(pids: Iterable[int], connections: Mapping[int, int]) -> Transfers:
     """Sums the counts of some processes, given the result of `read_connections`."""
     total = 0
     main_written = 0
     for pid in pids:
         with contextlib.suppress(OSError, ValueError, KeyError):  # it has just exited
-            total += sum(connections.get(inode, 0) for inode in list_sockets(pid))
+            total += sum(connections.get(inode, 0) for inode in _list_sockets(pid))
             counts = read_io(Path(f"/proc/{pid}/io"))
             # The last two include mapped files. Counting a byte twice does no harm.
             total += counts["rchar"] + counts["wchar"]
@@ -64,7 +56,7 @@ def read_io(path: Path) -> dict[str, int]:
     return {name: int(value) for name, value in fields}
 
 
-def list_sockets(pid: int) -> Iterator[int]:
+def _list_sockets(pid: int) -> Iterator[int]:
     """Yields the inodes of a process's sockets."""
     for descriptor in Path(f"/proc/{pid}/fd").iterdir():
         with contextlib.suppress(OSError):  # it has just been closed
@@ -75,31 +67,15 @@ def list_sockets(pid: int) -> Iterator[int]:
 
 def read_connections() -> dict[int, int]:
     """Returns the bytes that each TCP connection of this host has carried, by inode."""
-    return {x.inode: x.sent + x.received for x in _list_connections()}
-
-
-def read_uploads() -> dict[int, int]:
-    """Returns the bytes sent on each connection to a fixed port, by inode."""
-    with contextlib.suppress(OSError):
-        first = int(_EPHEMERAL_PORTS.read_text().split()[0])
-        return {x.inode: x.sent for x in _list_connections() if x.remote_port < first}
-    return {}
-
-
-def read_downloads() -> dict[int, int]:
-    """Returns each connection's bytes received minus its bytes sent, by inode."""
-    return {x.inode: x.received - x.sent for x in _list_connections()}
-
-
-def _list_connections() -> Iterator[_Connection]:
+    connections = {}
     for family in socket.AF_INET, socket.AF_INET6:
         with contextlib.suppress(OSError, struct.error):  # as in some sandboxes
             for body in _query_kernel(family):
-                port, inode = _CONNECTION.unpack_from(body)
+                (inode,) = _CONNECTION.unpack_from(body)
                 for kind, value in _split_records(body[_CONNECTION.size :], _ATTRIBUTE):
                     if kind == _INET_DIAG_INFO:
-                        counts = _TCP_INFO.unpack_from(value)
-                        yield _Connection(inode, socket.ntohs(port), *counts)
+                        connections[inode] = sum(_TCP_INFO.unpack_from(value))
+    return connections
 
 
 def _query_kernel(family: int) -> Iterator[bytes]:

@@ -26,7 +26,7 @@ import subprocess
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, cast
@@ -38,12 +38,14 @@ from jaxlab.health.hardware.listener import Listener, node_name
 from jaxlab.health.measurement import pause_file, status_file
 from jaxlab.health.measurement.socket_probe import tcp_listener, tcp_probe
 from jaxlab.health.protocol import (
+    AGENTS_DIR,
     CHECKPOINT_GRACE_S,
     REQUEST_FILE,
     RESPONSE_FILE,
     STATUS_FILE_ENV,
     WARNED_FILE,
     encode_delays,
+    is_saving,
 )
 from jaxlab.health.supervisor.clock import AwakeClock
 from jaxlab.health.supervisor.diagnostics.collect import (
@@ -51,13 +53,14 @@ from jaxlab.health.supervisor.diagnostics.collect import (
     is_traced,
 )
 from jaxlab.health.supervisor.diagnostics.process_stats import ThreadTimes
-from jaxlab.health.supervisor.diagnostics.transfers import read_downloads, read_uploads
+from jaxlab.health.supervisor.diagnostics.transfers import read_io
 from jaxlab.health.supervisor.diagnostics.worker_log import WorkerLog
-from jaxlab.health.supervisor.node import saves, signals, standby
+from jaxlab.health.supervisor.node import signals, standby
 from jaxlab.health.supervisor.node.in_worker import sitecustomize as hook
 from jaxlab.health.supervisor.node.rank_process import make_invocation, start_process
 from jaxlab.health.supervisor.node.reply_queue import ReplyQueue
 from jaxlab.health.supervisor.node.slot_check import SlotChecker
+from jaxlab.health.supervisor.node.status_folder import StatusFolder
 from jaxlab.health.types import Phase, RankSample
 from jaxlab.system.channel import (
     Channel,
@@ -86,6 +89,8 @@ OUTPUT_BYTES = 2**16
 """Maximum bytes of a worker's output per read from its pipe."""
 FINAL_OUTPUT_BYTES = 2**18
 """Maximum bytes of output per report."""
+BLOCK_BYTES = 512
+"""The unit in which `getrusage` counts writes."""
 STOP_SUFFIX = hook.STOP_SUFFIX
 FAILED_SUFFIX = hook.FAILED_SUFFIX
 WRAPPED_EXIT_S = 5.0
@@ -117,7 +122,8 @@ class Worker:
     """A file descriptor that becomes readable when the process exits."""
     threads: ThreadTimes = field(default_factory=dict)
     """State for `read_process_stats`."""
-    save_tracker: saves.SaveTracker = field(default_factory=saves.SaveTracker)
+    written: int = 0
+    """The bytes that it is known to have written to files."""
     signaled: set[int] = field(default_factory=set)
     """The processes that have been asked to stop."""
     start_cold: Callable[[str], "Worker"] | None = None
@@ -160,9 +166,18 @@ class Worker:
         """Polls the process; the writes of one that has exited count as the agent's."""
         before = resource.getrusage(resource.RUSAGE_CHILDREN).ru_oublock
         code = self.process.poll()
-        if resource.getrusage(resource.RUSAGE_CHILDREN).ru_oublock > before:
-            self.save_tracker.has_written = True
+        blocks = resource.getrusage(resource.RUSAGE_CHILDREN).ru_oublock - before
+        self.written = max(self.written, BLOCK_BYTES * blocks)
         return code
+
+    def count_written(self) -> int:
+        """Returns the bytes that its program has written to files."""
+        if self.process.returncode is None:
+            for pid in self.process.pid, *self.read_marker(hook.PROGRAM_SUFFIX):
+                with contextlib.suppress(OSError, KeyError):  # it has exited
+                    counts = read_io(Path(f"/proc/{int(pid)}/io"))
+                    self.written = max(self.written, counts["write_bytes"])
+        return self.written
 
     def detach(self) -> None:
         """Lets its remaining descendants outlive the agent and write to its log."""
@@ -183,7 +198,7 @@ class Worker:
 
         The first call signals only the training program. A later call signals the
         worker's remaining processes, such as a wrapper script, once the program has
-        exited and nothing is being saved.
+        exited without handling the request. Otherwise they get the grace period.
 
         `received` is the signal to pass on. No process gets the signal twice, since
         many programs take a second signal as the order to exit without saving.
@@ -196,7 +211,7 @@ class Worker:
             return
         pids = signals.list_processes(self.process.pid)
         # A script may still copy the checkpoint.
-        if self.signaled.isdisjoint(pids) and not self.entry.get("saving"):
+        if self.signaled.isdisjoint(pids) and not self.has_marker(STOP_SUFFIX):
             self.signaled.update(pids)
             for pid in pids:
                 signals.send_signal(pid, signals.choose_signal(pid, received, None))
@@ -227,19 +242,6 @@ class Worker:
         if self.pidfd is not None:
             os.close(self.pidfd)
             self.pidfd = None
-
-    def is_saving(self, now: float) -> bool:
-        """Returns whether it is writing a save, given the rest of its `entry`."""
-        entry = self.entry
-        has_no_step = entry.get("phase") == Phase.STARTING and not entry.get("exit_seq")
-        if entry["exited"] or entry["stopped"] or has_no_step:
-            return False
-        is_asked = self.terminating or self.stop_request_age() < STOP_RESPONSE_S
-        is_ending = bool(entry["code"]) or is_asked
-        is_declared = entry.get("phase") == Phase.CHECKPOINT
-        # In JAX's shutdown it has joined its threads, so no save resumes after a gap.
-        is_expected = (is_ending or is_declared) and not entry["finished"]
-        return self.save_tracker.is_saving(now, is_expected)
 
     def is_lagging(self) -> bool:
         """Returns whether it may be about to hang, and so should be polled faster."""
@@ -279,7 +281,9 @@ def run_agent(
     logs.mkdir(parents=True, exist_ok=True)
     shm = Path("/dev/shm") if os.access("/dev/shm", os.W_OK) else None
     with contextlib.ExitStack() as stack:
-        status_dir = stack.enter_context(tempfile.TemporaryDirectory(dir=shm))
+        status_dir = stack.enter_context(
+            tempfile.TemporaryDirectory(dir=shm, ignore_cleanup_errors=True)
+        )
         cancel_watchdog = stack.enter_context(watchdog(_env_marker(status_dir)))
         token = keys.agent_secret.encode()
         listener = stack.enter_context(
@@ -297,6 +301,11 @@ def run_agent(
             "running": [],
             "port": 0,
         }
+        with contextlib.suppress(OSError):  # the job then gets no compilation cache
+            proof = folder / AGENTS_DIR / hello["instance"]
+            proof.parent.mkdir(exist_ok=True)
+            proof.write_text(str(folder.resolve()))
+            stack.callback(proof.unlink, missing_ok=True)
         hardware = stack.enter_context(contextlib.closing(Listener()))
         pool = stack.enter_context(_WorkerPool(Path(status_dir), logs, token, slots))
         workers = pool.workers
@@ -383,9 +392,7 @@ class _WorkerPool:
         self._standbys = standby.Standbys(status_dir, self.clock)
         self._open_logs: list[WorkerLog] = []
         self._stop_signal: int | None = None
-        self._uploads: dict[int, int] = {}
-        self._downloads: dict[int, int] = {}
-        self._sampled_at = -math.inf
+        self._status_folder = StatusFolder(status_dir)
         self.is_job_saving = False
         """The supervisor's latest `Ping`, while it is connected."""
         self.response_mtime = 0
@@ -404,6 +411,7 @@ class _WorkerPool:
         self.kill()
         self._flush_logs()
         self.replies.close()
+        self._status_folder.close()
 
     def _flush_logs(self) -> None:
         deadline = time.monotonic() + LOG_FLUSH_S
@@ -470,9 +478,7 @@ class _WorkerPool:
 
     def poll(self) -> list[Worker]:
         """Refreshes the workers' entries; returns those to report immediately."""
-        now = self.clock()
-        if self.workers and now - self._sampled_at >= saves.SAMPLE_PERIOD_S:
-            self._sample_writes(now)
+        self._status_folder.maintain()
         self._replace_failed_standbys()
         changed = [w for w in self.workers.values() if _poll_worker(w, self.clock)]
         if not any(w.start_cold for w in self.workers.values()):
@@ -482,30 +488,15 @@ class _WorkerPool:
                 worker.terminate(self._stop_signal)
         return changed
 
-    def _sample_writes(self, now: float) -> None:
-        uploads = read_uploads()
-        downloads = read_downloads()
-        sent = _subtract(uploads, self._uploads)
-        received = _subtract(downloads, self._downloads)
-        self._uploads = uploads
-        self._downloads = downloads
-        self._sampled_at = now
-        sessions = saves.list_sessions()
-        for worker in self.workers.values():
-            pids = sessions.get(worker.process.pid, ())
-            # Once a program is known to train, it receives its data, not a download.
-            is_training = bool(worker.entry.get("exit_seq"))
-            worker.save_tracker.sample(pids, sent, now, {} if is_training else received)
-
     def extend_for_saves(self, deadline: float) -> float:
         """Returns when to kill the workers: later while the job is still saving."""
-        is_saving = any(w.entry.get("saving") for w in self.workers.values())
-        return deadline + CHECKPOINT_GRACE_S * (is_saving or self.is_job_saving)
+        entries = [w.entry for w in self.workers.values() if not w.entry.get("exited")]
+        is_extended = self.is_job_saving or any(map(is_saving, entries))
+        return deadline + CHECKPOINT_GRACE_S * is_extended
 
     def terminate(self, signal_name: str) -> None:
         """Has `poll` ask all workers to checkpoint and exit; by default by SIGTERM."""
         self._stop_signal = signal.Signals.__members__.get(signal_name, signal.SIGTERM)
-        self._sampled_at = -math.inf
 
     def dismiss(self, done: bool, cancel_watchdog: Callable[[], None]) -> bool:
         """Spares the background processes of a job that is `done`; returns `done`."""
@@ -526,6 +517,8 @@ class _WorkerPool:
                 os.killpg(worker.process.pid, signal.SIGKILL)
         for worker in self.workers.values():
             worker.kill()
+            for path in self.status_dir.glob(f"{worker.board.name}*"):
+                path.unlink(missing_ok=True)
         if self.workers:
             kill_marked(
                 _env_marker(self.status_dir), exclude=self._standbys.list_pids()
@@ -556,10 +549,6 @@ class _WorkerPool:
                 self.response_mtime = mtime
                 return json.loads(path.read_text())
         return None
-
-
-def _subtract(counts: Mapping[int, int], before: Mapping[int, int]) -> dict[int, int]:
-    return {inode: count - before.get(inode, 0) for inode, count in counts.items()}
 
 
 def _forward_replies(pool: _WorkerPool, channel: Channel) -> None:
@@ -697,8 +686,7 @@ def _poll_worker(worker: Worker, clock: AwakeClock) -> bool:
         "traced": (letter == "t" or stalled)
         and is_traced(state.pid if state else worker.process.pid),
         "listens": worker.has_marker(hook.LISTENS_SUFFIX),
-        "has_saved": worker.save_tracker.has_saved,
-        "has_written": worker.save_tracker.has_written,
+        "written": worker.count_written(),
         "is_unjoined": worker.has_marker(hook.JAX_SUFFIX)
         and not worker.has_marker(hook.JOINED_SUFFIX),
         "asked": has_left and worker.stop_request_age() < STOP_RESPONSE_S,
@@ -724,8 +712,7 @@ def _poll_worker(worker: Worker, clock: AwakeClock) -> bool:
             worker.entry["pauses"] = pauses
         if saved_at is not None:
             worker.entry["saved"] = clock.measure_age(saved_at)
-    worker.entry["saving"] = worker.is_saving(clock())
-    watched = ("code", "exited", "finished", "stopped", "phase", "saving")
+    watched = ("code", "exited", "finished", "stopped", "phase")
     return any(before.get(name) != worker.entry.get(name) for name in watched)
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from jaxlab.health import messages
-from jaxlab.health.protocol import STATUS_FILE_ENV
+from jaxlab.health.protocol import CACHE_ENV, STATUS_FILE_ENV
 from jaxlab.health.supervisor.node.in_worker import jaxlab_standby
 from jaxlab.health.supervisor.node.in_worker import sitecustomize as hook
 from jaxlab.health.supervisor.node.slurm import renumber_task
@@ -28,6 +28,8 @@ def make_invocation(body: messages.Start, spec: messages.WorkerSpec) -> Invocati
     """Returns the invocation of one of a generation's workers."""
     inherited = renumber_task(os.environ, body, int(spec["rank"]))
     env = {"PYTHONUNBUFFERED": "1", **inherited, **body["env"], **spec["env"]}
+    if cache := env.pop(CACHE_ENV, None):
+        env.setdefault("JAX_COMPILATION_CACHE_DIR", cache)
     paths = str(Path(hook.__file__).parent), env.get("PYTHONPATH")
     env["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
     env[hook.AGENT_PID_ENV] = str(os.getpid())

@@ -30,6 +30,7 @@ _COMPILER = re.compile(
 _BARRIER = re.compile(
     r"/jaxlab/system/coordination\.py|/orbax/.*/(multihost|signaling_client)\.py"
 )
+_HOST_COLLECTIVE = re.compile(r"/jax/experimental/multihost_utils\.py")
 # A jitted function has no frame, so that of a library which wraps it is the innermost.
 _JIT_WRAPPER = re.compile(r"-packages/(equinox|flax)/")
 _THREAD_WAIT = re.compile(r"/(threading|selectors)\.py")
@@ -84,13 +85,7 @@ def _classify_rank(report: RankDiagnostics, is_in_step: bool) -> Activity:
         return Activity.UNCLEAR
     if any(_COMPILER.search(frame.file) for frame in stack):
         return Activity.HOST
-    innermost = [stack[0]]
-    if _THREAD_WAIT.search(stack[0].file):  # as for an asynchronous save
-        stacks = map(_select_python, _list_threads(report))
-        innermost = [frames[0] for frames in stacks if frames]
-    if any(_BARRIER.search(frame.file) for frame in innermost):
-        return Activity.WAITING
-    if stack_report.JAX_SOURCE.search(stack[0].file):
+    if is_in_barrier(report) or stack_report.JAX_SOURCE.search(stack[0].file):
         return Activity.WAITING
     is_blocked = stack_report.is_waiting_in_jax(report)
     if is_blocked and (is_in_step or _JIT_WRAPPER.search(stack[0].file)):
@@ -129,31 +124,27 @@ def find_awaited(
     return Awaited(tuple(ranks), activity)
 
 
-def is_blocked(report: RankDiagnostics, state: WorkerState) -> bool:
-    """Returns whether all threads that could save wait for peers, or for each other."""
-    if not report.processes:
-        return False
-    for number, process in enumerate(report.processes):
-        stacks = [_select_python(thread) for thread in process.threads]
-        if not (stacks and stacks[0]):  # its work is unknown
-            return False
-        if number == 0 and _is_main_thread_excused(report, state):
-            stacks = stacks[1:]
-        files = [stack[0].file for stack in stacks if stack]
-        if not all(_IDLE.search(file) or _BARRIER.search(file) for file in files):
-            return False
-    return True
-
-
-def _is_main_thread_excused(report: RankDiagnostics, state: WorkerState) -> bool:
-    """Returns whether the main thread is in a step, or in JAX's shutdown."""
-    if state["finished"]:
+def is_blocked(report: RankDiagnostics | None, state: WorkerState) -> bool:
+    """Returns whether a rank waits in JAX or a barrier, or has ended and is idle."""
+    if report is None or not read_stack(report):  # its counters are all that is known
+        is_inside = state.get("enter_seq", 0) > state.get("exit_seq", 0)
+        return is_inside and state.get("phase") == Phase.STEP
+    if is_in_barrier(report) or stack_report.is_waiting_in_jax(report):
         return True
-    if state.get("phase") != Phase.STEP:
+    stacks = filter(None, map(_select_python, _list_threads(report)))
+    return bool(state["code"]) and all(_IDLE.search(x[0].file) for x in stacks)
+
+
+def is_in_barrier(report: RankDiagnostics | None) -> bool:
+    """Returns whether a rank, or a thread that it waits for, needs all its peers."""
+    if report is None or not (stack := read_stack(report)):
         return False
-    is_waiting = state.get("enter_seq", 0) > state.get("exit_seq", 0)
-    is_waiting &= stack_report.is_waiting_in_jax(report)
-    return is_waiting or "saved" in state  # then its saves are declared pauses
+    innermost = [stack[0]]
+    if _THREAD_WAIT.search(stack[0].file):  # as for an asynchronous save
+        stacks = map(_select_python, _list_threads(report))
+        innermost = [frames[0] for frames in stacks if frames]
+    is_in_collective = any(_HOST_COLLECTIVE.search(frame.file) for frame in stack)
+    return is_in_collective or any(_BARRIER.search(frame.file) for frame in innermost)
 
 
 def has_transferred(

@@ -1,13 +1,13 @@
-"""Ignores SIGTERM and saves in every step, as a single process of orbax can."""
+"""Ignores SIGTERM, and begins a declared save that never ends."""
 
 import itertools
 import signal
 import time
-from pathlib import Path
+
+from jaxlab.health import start_monitor
 
 signal.signal(signal.SIGTERM, signal.SIG_IGN)
-with Path("weights").open("wb", buffering=0) as file:
+with start_monitor().pause("checkpoint"):
     for step in itertools.count():
-        file.write(bytes(2**17))
         print("step", step)
         time.sleep(0.2)

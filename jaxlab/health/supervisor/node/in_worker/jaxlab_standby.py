@@ -3,8 +3,9 @@
 The start-up hook imports this before the program's first line, so it uses only the
 standard library. A rank that reaches `health.wait_in_standby` writes a proof: the files
 of the code that has led there. A standby runs only that code, and exits with a reason
-as soon as it would run other code or act as a rank. All of these checks are made here,
-since a stalled file server must not block the agent.
+as soon as it would run other code or act as a rank, or if a file that it has read has
+changed. All of these checks are made here, since a stalled file server must not block
+the agent.
 """
 
 from __future__ import annotations
@@ -45,6 +46,7 @@ LATE_VARIABLES = (
 UNKNOWN_ADDRESS = "unknown-before-wait_in_standby"
 """The coordinator's address until then, so that a copy of it cannot be used."""
 BRIDGE = "jax._src.xla_bridge"
+KERNEL_FOLDERS = "/proc/", "/sys/", "/dev/"
 
 _program: Program | None = None
 
@@ -156,6 +158,23 @@ class Standby(Program):
             self.exit(edit)
         self._guard_variables()
         sys.meta_path.insert(0, self)
+        self._read: Stamps = {}
+        self._written: set[str] = set()
+        self._is_early = True
+        sys.addaudithook(self._record_open)
+
+    def _record_open(self, event: str, arguments: tuple[Any, ...]) -> None:
+        """Stamps a file, such as a config, before the program first reads it."""
+        if event != "open" or not self._is_early or isinstance(arguments[0], int):
+            return
+        name, _, flags = arguments
+        path = os.path.abspath(os.fsdecode(name))
+        if flags & os.O_CREAT:  # a log, or a temporary file
+            self._written.add(path)
+        is_cache = path.endswith(".pyc")
+        is_input = not (path in self._written or path.startswith(KERNEL_FOLDERS))
+        if is_input and not (is_cache or os.path.isdir(path)):
+            self._read.setdefault(path, (path, read_stamp(path)))
 
     def exit(self, reason: str) -> NoReturn:
         """Exits without running any more of the program."""
@@ -219,6 +238,7 @@ class Standby(Program):
         for name in preload:
             with contextlib.suppress(ImportError):  # the program may never need it
                 importlib.import_module(name)
+        self._is_early = False
         stamps = stamp_modules()
         if obstacle := self.find_obstacle(stamps):
             self.exit(obstacle)
@@ -226,7 +246,7 @@ class Standby(Program):
         if not os.read(self.settings["pipe"], 1):
             self.exit("its agent has exited")
         os.close(self.settings["pipe"])
-        if edit := find_edit(stamps):
+        if edit := find_edit(stamps | self._read):
             self.exit(edit)
         self._release()
         self.write_marker(PROOF_SUFFIX, json.dumps(stamps))
