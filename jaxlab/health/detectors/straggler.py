@@ -164,7 +164,8 @@ def _find_new_slowdown(
     if anomaly.start >= known.end - RECENT_STEPS // 2:  # else it is still that one
         known, found_at = anomaly, findings.clock
     is_new = findings.clock - found_at < cfg.rebaseline_after
-    return state._replace(announced=(known, found_at)), anomaly if is_new else None
+    state = state._replace(announced=(known, found_at), lost=anomaly.lost)
+    return state, anomaly if is_new else None
 
 
 def _is_unlocated(anomaly: Anomaly, now: int) -> bool:
