@@ -101,11 +101,15 @@ class Timeline(StepTimer):
         gc.callbacks.append(self._on_gc)
         self._sections: list[str] = []
         self._closed = threading.Event()
-        threading.Thread(target=self._watch, name="jaxlab-sampler", daemon=True).start()
+        self._sampler = threading.Thread(
+            target=self._watch, name="jaxlab-sampler", daemon=True
+        )
+        self._sampler.start()
 
     def close(self, timeout: float, failed: bool = False) -> None:
         """Stops recording, and waits up to `timeout` seconds for running steps."""
         self._closed.set()
+        self._sampler.join(timeout)
         self._close_step(time.monotonic())
         with contextlib.suppress(ValueError):  # the program has cleared the list
             gc.callbacks.remove(self._on_gc)

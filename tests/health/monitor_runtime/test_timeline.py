@@ -147,7 +147,12 @@ def test_supervised_monitor_has_one_timer(tmp_path, monkeypatch):
     with monitor() as health:
         health.wrap(abs)(health.wrap(abs)(1))
         names = sorted(x.name for x in set(threading.enumerate()) - before)
-        assert names == ["jaxlab-heartbeat", "jaxlab-monitor", "jaxlab-outputs"]
+        assert names == [
+            "jaxlab-heartbeat",
+            "jaxlab-monitor",
+            "jaxlab-outputs",
+            "jaxlab-sampler",
+        ]
         assert len(gc.callbacks) == callbacks + 1
 
 

@@ -28,17 +28,7 @@ ENDLESS = {
 }
 RESUMABLE = {"flax", "maxtext", "torch"}
 """Programs that resume from their own checkpoints."""
-SURVIVAL_OPTIONS = {
-    "flax": ("--recovery.standstill", "5"),
-    # Shrunk to one process, the program ignores SIGTERM and keeps saving. On a fast
-    # machine its saves have no gaps, so the supervisor waits ten minutes for them.
-    "maxtext": ("--sizes", "2"),
-}
-STRAGGLER_ARGUMENTS = {
-    # Saves every five steps are under 2 s apart, even if throttled. The supervisor can
-    # take them for one save, and then waits ten minutes before it evicts the rank.
-    "maxtext": ("checkpoint_period=99999",),
-}
+SURVIVAL_OPTIONS = {"flax": ("--recovery.standstill", "5")}
 STILL_SAVING = "600 s more; a second signal kills it"
 EXPECTED = {
     signal.SIGKILL: "CRASH rank {rank}, SIGKILL",
@@ -168,8 +158,8 @@ QUOTAS = pytest.mark.skipif(
 def assert_straggler_detected(job, name, options=(), healthy=0.0):
     from benchmarks.common.faults import throttle
 
-    arguments = STRAGGLER_ARGUMENTS.get(name, ())
-    running = job(*ENDLESS[name], *arguments, options=options)
+    sizes = map(str, range(1, ENDLESS[name][0] + 1))
+    running = job(*ENDLESS[name], options=("--sizes", *sizes, *options))
     generation, _ = running.steps()
     rank = running.count - 1
     time.sleep(healthy)

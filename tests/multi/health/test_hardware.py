@@ -102,6 +102,7 @@ os.abort()
     code, events = supervise(
         tmp_path,
         FAULT.format(faults=1) + raise_xid,
+        *("--sizes", "2", "3"),
         "--hook",
         f"{sys.executable} -m jaxlab.health.drain",
         LD_LIBRARY_PATH=str(Path(library).parent),
