@@ -23,7 +23,8 @@ def test_corrupt_rank_is_evicted_and_the_job_resumes(job, tmp_path):
     --log-every 20 --evaluate.every 0 --evaluate.batches 1
     --checkpoint.every 20 --health.sdc-check-every 10""".split()
     fault = "1", "3", "25"  # rank 1 of 3, after step 25
-    supervised = job(*IGNORE_LOAD.split(), command=[*trainer, *fault, *args])
+    options = *IGNORE_LOAD.split(), "--sizes", "2", "3"
+    supervised = job(*options, command=[*trainer, *fault, *args])
     assert supervised.process.wait(TIMEOUT_S) == 0
     (diagnosis,) = [e for e in supervised.events("diagnosis") if e["lines"]]
     assert (diagnosis["kind"], diagnosis["ranks"]) == ("corrupt", [1])
