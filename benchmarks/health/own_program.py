@@ -58,7 +58,7 @@ class Options:
     """factor by which the slow host's steps are longer"""
     kills: int = 4
     """number of kills"""
-    layers: int = 24
+    layers: int = 10
     """depth of the model, for `kills`; it sets the time of the compilation"""
     ranks: int = 1
     """number of processes, for `kills`"""
