@@ -106,8 +106,7 @@ def _add_steps(state: SlowState, window: Window) -> SlowState:
     new = slice(seen[0] + 1 if len(seen) else 0, None)
     causes = {"host": window.local[new], "peers": window.wait[new]}
     times = StepTimes(numbers[new], window.step[new], window.local[new], causes)
-    # A fault must be found as soon in a long run as in a short one.
-    findings, _ = update_findings(state.findings, times, max_unit=1.0)
+    findings, _ = update_findings(state.findings, times, eager=True)
     return state._replace(findings=findings, last=(numbers[-1], window.step[-1]))
 
 

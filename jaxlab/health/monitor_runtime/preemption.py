@@ -10,14 +10,13 @@ import numpy as np
 from jax.experimental import multihost_utils
 
 from jaxlab.health.monitor_runtime._compat import get_job, has_preemption_service
+from jaxlab.system import preemption
 
 
 def poll_sigterm(get_step: Callable[[], int]) -> Generator[bool, None, None]:
     """Yields whether to save, once a step. Handles SIGTERM until it is closed."""
     if has_preemption_service():  # JAX has the signal, and makes the ranks agree
-        # Orbax polls the same service with its step numbers, so these should match.
-        steps = itertools.count(get_step())
-        while not multihost_utils.reached_preemption_sync_point(next(steps)):
+        while not preemption.is_preempted(get_step()):
             yield False
         yield from itertools.repeat(True)
     pid = os.getpid()

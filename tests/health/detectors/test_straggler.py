@@ -2,6 +2,8 @@
 
 import numpy as np
 import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
 
 from jaxlab.health.detectors.baseline import init_baseline, update_baseline
 from jaxlab.health.detectors.step_times.history import median_of_others
@@ -118,10 +120,10 @@ def test_straggler_is_named_within_20_steps_whenever_it_began(onset, factor):
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", NOISES)
 @pytest.mark.parametrize("steps", [2_000, campaign(15_000)])
-def test_noise_names_no_rank(kind, steps):
+def test_noise_raises_no_alarm(kind, steps):
     local = healthy_local_times(kind, np.random.default_rng(7), steps, 8)
     diagnoses, baseline = run_detector(make_window(local), chunk=10)
-    assert [str(d) for _, d in diagnoses if d.ranks] == []
+    assert [str(d) for _, d in alarms(diagnoses)] == []
     np.testing.assert_allclose(baseline.step, np.median(make_window(local).step), 0.1)
 
 
@@ -152,7 +154,7 @@ def inject_slowdown(kind, what, slowdown, seed, n=8, steps=1200, at=800):
 )
 @pytest.mark.parametrize("seeds", [1, campaign(4)])
 def test_power(kind, what, seeds):
-    """A 25 % slowdown is detected and attributed within 15 s (no rank: 30 s)."""
+    """A 25 % slowdown is detected and attributed within 8 s (no rank: 30 s)."""
     delays = []
     for seed in range(seeds):
         result, victim = inject_slowdown(kind, what, 0.25, seed)
@@ -163,7 +165,7 @@ def test_power(kind, what, seeds):
         assert diagnosis[:4] == (expected_kind, ranks, (), scope), str(diagnosis)
         assert delay > 0 and diagnosis.confidence >= 0.5
         delays.append(delay)
-    assert np.median(delays) < (15 if what == "rank" else 30), delays
+    assert np.median(delays) < (8 if what == "rank" else 30), delays
 
 
 @pytest.mark.slow
@@ -223,6 +225,53 @@ def test_slow_communication_is_not_confused_with_loaded_hosts():
     assert diagnose(slow_links).kind == Kind.COMM_SLOW
     result = diagnose(make_window(2 * local_times(4), np.full(120, 2 * COMM)))
     assert (result.kind, result.scope) == (Kind.NONCOMM_SLOW, "all")
+
+
+def test_rank_that_leaves_collective_late_is_not_flagged():
+    """The others wait for it, but because of a link rather than its local work."""
+    measured = make_window(local_times(4))
+    measured.wait[:, [0, 1, 3]] += 0.2
+    assert diagnose(measured).kind == Kind.HEALTHY
+
+
+def test_tiny_local_time_does_not_excuse_slow_communication():
+    """For an unsplit step, nearly all of the time counts as communication."""
+    local = np.full((240, 4), 0.0003)
+    local[120:] *= 20
+    diagnoses, _ = run_detector(make_window(local, np.repeat([STEP, 3 * STEP], 120)))
+    assert [d.kind for _, d in alarms(diagnoses)] == [Kind.COMM_SLOW]
+
+
+@pytest.mark.slow
+@settings(max_examples=25)
+@given(seed=st.integers(0, 2**32 - 1), n=st.integers(1, 6), size=st.floats(0, 2))
+def test_common_delay_never_flags_a_single_rank(seed, n, size):
+    rng = np.random.default_rng(seed)
+    local = LOCAL + noise("normal", rng, 400, n)
+    local[200:] += size * rng.random((200, 1)) * rng.integers(0, 2, (200, 1))
+    for _, result in run_detector(make_window(local), chunk=40)[0]:
+        assert result.ranks == () and result.kind != Kind.COMM_SLOW, str(result)
+
+
+@pytest.mark.slow
+@settings(max_examples=25)
+@given(
+    seed=st.integers(0, 2**32 - 1),
+    n=st.integers(2, 6),
+    victims=st.sets(st.integers(0, 5), max_size=3),
+)
+def test_diagnosis_is_equivariant_to_rank_permutation(seed, n, victims):
+    rng = np.random.default_rng(seed)
+    local = healthy_local_times("student", rng, 300, n)
+    local[200:, sorted(victims & set(range(n)))] += 0.15
+    order = rng.permutation(n)
+    before, now = (
+        run_detector(make_window(x), chunk=100)[0][-1][1]
+        for x in (local, local[:, order])
+    )
+    assert (before.kind, before.scope) == (now.kind, now.scope)
+    assert tuple(sorted(order[list(now.ranks)].tolist())) == before.ranks
+    np.testing.assert_allclose(before.confidence, now.confidence)
 
 
 def test_lasting_straggler_does_not_hide_slow_communication():

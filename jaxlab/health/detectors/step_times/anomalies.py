@@ -100,7 +100,7 @@ def update_findings(
     times: StepTimes,
     *,
     interval: float = 0.5,
-    max_unit: float = MAX_UNIT_S,
+    eager: bool = False,
 ) -> tuple[FindingsState, list[Finding]]:
     """Feeds further steps to the detectors; returns the findings not yet reported.
 
@@ -112,7 +112,7 @@ def update_findings(
         state: `FindingsState()`, or the result of the previous call.
         times: any number of new steps.
         interval: seconds of steps to collect before the detectors run again.
-        max_unit: limits the seconds that a finding must cost, which grow with the run.
+        eager: report as soon in a long run as in a short one, and stragglers sooner.
     """
     if not len(times.steps):
         return state, []
@@ -127,7 +127,7 @@ def update_findings(
     is_due = state.clock - state.judged_at >= interval or len(state.pending) > 1000
     if not is_due or state.count - CONTEXT <= state.summarized:
         return state, findings
-    state = _summarize_pending(state, max_unit)
+    state = _summarize_pending(state, eager)
     for anomaly in state.current:
         state, is_new = _remember(state, anomaly)
         if is_new:
@@ -136,7 +136,7 @@ def update_findings(
     return state, findings
 
 
-def _summarize_pending(state: FindingsState, max_unit: float) -> FindingsState:
+def _summarize_pending(state: FindingsState, eager: bool) -> FindingsState:
     """Moves the pending steps into the tables, and runs the detectors."""
     pending = concatenate_times(state.pending)
     first = state.count - len(pending.steps)
@@ -154,7 +154,7 @@ def _summarize_pending(state: FindingsState, max_unit: float) -> FindingsState:
         summarized=end,
         table=history.merge_old_rows(table),
         stalls=history.select_rows(stalls, kept),
-        current=tuple(run_detectors(table, stalls, brief=False, max_unit=max_unit)),
+        current=tuple(run_detectors(table, stalls, brief=False, eager=eager)),
     )
 
 
@@ -166,19 +166,19 @@ def choose_unit(seconds: float, brief: bool = False) -> float:
 
 
 def run_detectors(
-    table: Table, stalls: Table, brief: bool, max_unit: float = MAX_UNIT_S
+    table: Table, stalls: Table, brief: bool, eager: bool = False
 ) -> list[Anomaly]:
     """Returns the anomalies of the step time, each in its most specific description."""
     if not len(table.start):
         return []
     seconds = float(table.sums["seconds"].sum())
-    unit = min(choose_unit(seconds, brief), max_unit)
+    unit = 1.0 if eager else choose_unit(seconds, brief)
     min_steps = min(max(len(table.start) // 2, 3), MIN_STEPS) if brief else MIN_STEPS
     anomalies: list[Anomaly] = []
     for found in (
         find_waste(table, unit),
         find_stalls(table, stalls, unit),
-        find_stragglers(table, unit, min_steps),
+        find_stragglers(table, unit / 2 if eager else unit, min_steps),
         find_slowdowns(table, unit),
     ):
         found = [_restate_as_waste(x, table, unit) for x in found]

@@ -130,7 +130,10 @@ class Program:
         for path, stamp in stamps.values():
             # The stamp of such a file may not be that of the code that was loaded.
             with contextlib.suppress(OSError):
-                if stamp and os.stat(path).st_ctime > self.settings["launched"]:
+                status = os.stat(path)
+                # Each hard link changes the ctime, as when uv installs a package again.
+                changed = status.st_ctime if status.st_nlink == 1 else status.st_mtime
+                if stamp and changed > self.settings["launched"]:
                     return f"{path} has changed during the start-up"
         return None
 

@@ -283,12 +283,14 @@ def wrap_shutdown(shutdown: Callable[[], None]) -> Callable[[], None]:
     return notifying
 
 
-def is_in_orbax_save() -> bool:
-    """Returns whether orbax polls by itself; it then saves, and training continues."""
+def is_in_save() -> bool:
+    """Returns whether orbax or `resume` polls; it saves, and training continues."""
     frame = sys._getframe(1)
     while frame := frame.f_back:
         code = frame.f_code
         if code.co_name in ("save", "should_save") and "/orbax/" in code.co_filename:
+            return True
+        if code.co_name == "_poll_preemption":
             return True
     return False
 
@@ -307,7 +309,7 @@ class PreemptionNotifier:
     def reached_sync_point(self, step: int) -> bool:
         """Returns whether all processes stop after this step."""
         reached = self._manager.reached_sync_point(step)
-        if (reached or not self._is_polled) and not is_in_orbax_save():
+        if (reached or not self._is_polled) and not is_in_save():
             self._is_polled = True
             notify_agent(LISTENS_SUFFIX)
             if reached:
