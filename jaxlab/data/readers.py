@@ -150,7 +150,8 @@ def stream_text(
             name = (encoding or error.encoding).upper()
             where = ""
             if text.seekable():  # the bytes in `error` end where the reading stopped
-                offset = text.buffer.tell() - len(error.object) + error.start
+                binary: Any = text.buffer
+                offset = binary.tell() - len(error.object) + error.start
                 where = f" at byte {offset}"
             raise DecodingError(
                 f"{file} is not {name}{where}: {_SET_ENCODING} cp1252 for Western"

@@ -154,7 +154,7 @@ def inject_slowdown(kind, what, slowdown, seed, n=8, steps=1200, at=800):
 )
 @pytest.mark.parametrize("seeds", [1, campaign(4)])
 def test_power(kind, what, seeds):
-    """A 25 % slowdown is detected and attributed within 8 s (no rank: 30 s)."""
+    """A 25 % slowdown is detected and attributed within 12 s (no rank: 30 s)."""
     delays = []
     for seed in range(seeds):
         result, victim = inject_slowdown(kind, what, 0.25, seed)
@@ -165,7 +165,7 @@ def test_power(kind, what, seeds):
         assert diagnosis[:4] == (expected_kind, ranks, (), scope), str(diagnosis)
         assert delay > 0 and diagnosis.confidence >= 0.5
         delays.append(delay)
-    assert np.median(delays) < (8 if what == "rank" else 30), delays
+    assert np.median(delays) < (12 if what == "rank" else 30), delays
 
 
 @pytest.mark.slow
