@@ -170,7 +170,10 @@ def list_island_arms(problem: Problem, family: Family, rate: float, case: str) -
     """Returns the arms of two islands."""
     tx = family.build(rate, family.decay)
     pair = partial(workers.build_islands, problem, case=case)
-    measured = measure_inner_momentum(tx, problem.init(0), remedy="none is removed")
+    try:
+        measured = measure_inner_momentum(tx, problem.init(0), "none is removed")
+    except ConfigError:  # the runs show why this optimizer is refused
+        measured = 0.0
     recipes = {"inner_momentum=0": pair(tx, 0.0)}
     references = {
         "alone": workers.build_data_parallel(problem, tx, 1),

@@ -53,6 +53,7 @@ class Response(NamedTuple):
     """Whether it pulls the parameters to a copy that `weight_copies` cannot find."""
     is_proportional: bool
     """Whether an update grows with the gradient, as with SGD and unlike Adam."""
+    is_schedule_free: bool
     is_scale_free: bool
     """Whether it may be shown smaller parameters. It may not if it projects them, pulls
     them to other values than zero, or remembers them, as Prodigy does."""
@@ -117,6 +118,7 @@ def _measure(
         period=int(later[0] - last),
         undoes_changes=bool((pulls > MAX_PULL).any()),
         is_proportional=bool((np.abs(doubled) > 1.5 * np.abs(steady[last])).any()),
+        is_schedule_free=bool(copies),
         is_scale_free=not (is_projected | is_restless | (pulls != 0)).any(),
     )
 

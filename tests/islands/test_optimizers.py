@@ -199,6 +199,13 @@ def test_trainer_measures_an_optimizer_other_than_adam(tmp_path, momenta):
 
 
 @pytest.mark.slow
+def test_schedule_free_optimizer_is_refused(tmp_path):
+    settings = {"steps": 1, "rendezvous": str(tmp_path), "optimizer": SCHEDULE_FREE}
+    with pytest.raises(ConfigError, match="worse than one machine's"):
+        islands.join(jnp.zeros(3), **settings)
+
+
+@pytest.mark.slow
 def test_trainers_view_reaches_the_optimizers_copy(tmp_path):
     run = tiny(tmp_path, optimizer=config.Optax("contrib.schedule_free_sgd"))
     program = build_program(run, 257)
@@ -230,7 +237,9 @@ def test_late_island_with_accumulation_and_a_copy_does_no_harm(tmp_path):
         w = jnp.asarray(initial)
         state = tx.init(w)
         folder = str(tmp_path)
-        island = islands.join(w, steps=4000, name=name, rendezvous=folder, optimizer=tx)
+        island = islands.join(
+            w, steps=4000, name=name, rendezvous=folder, inner_momentum=0
+        )
         rng = np.random.default_rng(island.index)
         for step in island:
             if name == "first" and step == 2000:

@@ -6,7 +6,7 @@ steady one is named, since a named rank may be evicted.
 """
 
 import math
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -110,7 +110,7 @@ def _add_steps(state: SlowState, window: Window) -> SlowState:
     return state._replace(findings=findings, last=(numbers[-1], window.step[-1]))
 
 
-def _average_recent(table: Table, name: str) -> np.ndarray:
+def _average_recent(table: Table, name: str) -> Any:
     recent = slice(-RECENT_STEPS, None)
     return table.sums[name][recent].sum(0) / table.sums["count"][recent].sum()
 

@@ -20,7 +20,7 @@ def measure_inner_momentum(optimizer: Any, params: optax.Params, remedy: str) ->
     """Returns the decay rate to remove; logs `remedy` if it cannot be measured.
 
     Raises:
-        ConfigError: if the optimizer would undo every exchange.
+        ConfigError: if the optimizer is schedule-free, or would undo every exchange.
     """
     if isinstance(optimizer, optax.MultiSteps):
         optimizer = optimizer.gradient_transformation()
@@ -32,6 +32,11 @@ def measure_inner_momentum(optimizer: Any, params: optax.Params, remedy: str) ->
         return 0.0
     if response.undoes_changes:
         raise ConfigError(momentum.UNDOES_CHANGES)
+    if response.is_schedule_free:
+        raise ConfigError(
+            "with a schedule-free optimizer, a slower island makes the model worse "
+            "than one machine's: choose AdamW, Muon or SGD, or train without islands"
+        )
     if None in response.decays.values():
         logger.warning(
             "this optimizer's momentum cannot be removed, so islands may gain little "
