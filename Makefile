@@ -2,7 +2,7 @@
 # versions that constraints/ pins for its Python. A second call installs nothing; a
 # change of pyproject.toml or constraints/ does.
 
-PYTHON ?= python3
+PYTHON ?= python$(shell cat .python-version)
 VENV   ?= .venv
 PEERS  ?= $(VENV)-peers
 LOWEST ?= $(VENV)-lowest
@@ -50,7 +50,7 @@ $(LOW): $(SOURCES)
 	$(call setup,$(LOWEST),dev)
 
 help:  ## list the targets
-	@echo "make TARGET [PYTHON=python3.12] [VENV=.venv] [EXTRAS=gpu] [ARGS='...']"
+	@echo "make TARGET [PYTHON=python3.14] [VENV=.venv] [EXTRAS=gpu] [ARGS='...']"
 	@sed -n 's/^\([a-z0-9-]*\):.*## /\1|/p' Makefile \
 	  | awk -F'|' '{ printf "  make %-15s %s\n", $$1, $$2 }'
 
@@ -116,15 +116,17 @@ e2e: $(RUN)  ## run the end-to-end check: train, kill -9, resume, compare
 	$(VENV)/bin/python tests/e2e/end_to_end.py $(ARGS)
 
 installed: $(RUN)  ## install the wheel elsewhere with the lowest and the newest versions, and use it
-	$(VENV)/bin/python tests/e2e/installed.py $(ARGS)
+	$(VENV)/bin/python tests/e2e/installed.py
 
+# tokenizers gets no pin, since transformers needs an earlier major release than users get.
 constraints:  ## pin the latest versions for PYTHON in constraints/
 	rm -rf .venv-pins
 	PYTHON='$(PYTHON)' PINS=constraints/no-cuda.txt \
 	  sh scripts/setup.sh .venv-pins dev,docs,peers,cluster
 	@set -e; cd .venv-pins; \
 	pins=$$(bin/python -c 'import sys; print("py%d%d.txt" % sys.version_info[:2])'); \
-	bin/python -m pip freeze --all --exclude-editable --exclude pip --exclude uv > pins; \
+	bin/python -m pip freeze --all --exclude-editable --exclude pip --exclude uv \
+	  --exclude tokenizers > pins; \
 	{ echo '# Tested together. Made by `make constraints`.'; \
 	  sed 's/+cpu$$//' pins; } > ../constraints/$$pins; \
 	echo "wrote constraints/$$pins"

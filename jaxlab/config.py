@@ -482,7 +482,7 @@ def _anchor_paths(run: Run, folder: storage.AnyPath) -> Run:
         origin = json.loads((folder / "versions.json").read_text())["directory"]
         if os.path.samefile(origin, "."):
             return run
-    except (OSError, ValueError, KeyError, TypeError):  # not recorded, or gone
+    except OSError, ValueError, KeyError, TypeError:  # not recorded, or gone
         return run
     out = run.out if storage.is_url(run.out) else os.path.join(origin, run.out)
     unmoved = os.path.realpath(out) == os.path.realpath(str(folder))

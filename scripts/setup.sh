@@ -1,15 +1,15 @@
 #!/bin/sh
 # Makes an environment and installs jaxlab in it, with the versions pinned for its
 # Python: setup.sh FOLDER [EXTRAS], as in `setup.sh .venv dev,docs`. The Makefile
-# calls it. PYTHON names the interpreter of a new environment (python3), PINS a
-# constraints file to take instead. uv installs, from PyPI where it is not there, or
-# pip where uv cannot be had or INSTALLER=pip asks for it. With the extra `peers`, torch
-# and libtpu are left out if they cannot be had.
+# calls it. PYTHON names the interpreter of a new environment (by default that of
+# .python-version), PINS a constraints file to take instead. uv installs, from PyPI where
+# it is not there, or pip where uv cannot be had or INSTALLER=pip asks for it. With the
+# extra `peers`, torch and libtpu are left out if they cannot be had.
 set -eu
 
 folder=$1
 extras=${2:-}
-python=${PYTHON:-python3}
+python=${PYTHON:-python$(cat .python-version)}
 inside=$folder/bin/python
 
 die() {
@@ -19,10 +19,10 @@ die() {
 
 # An environment that has pip is complete; `venv` repairs one that was interrupted.
 if ! "$inside" -m pip --version >/dev/null 2>&1; then
-  "$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || die \
-    "jaxlab needs Python 3.11 or newer, and $python" \
+  "$python" -c 'import sys; sys.exit(sys.version_info < (3, 14))' 2>/dev/null || die \
+    "jaxlab needs Python 3.14, and $python" \
     "$("$python" --version 2>/dev/null | sed 's/^/is /' | grep . || echo 'does not run'):" \
-    "name another, as in 'make test PYTHON=python3.12'"
+    "name another, as in 'make test PYTHON=/path/to/python3.14'"
   "$python" -m venv "$folder"
 fi
 
@@ -67,20 +67,22 @@ fi
 echo "setting up $folder: jaxlab${extras:+[$extras]}, pinned by $pins ($name takes $time)"
 case ,$extras, in
   # Tests use only tunix's models; its other parts exclude the pinned safetensors.
-  *,peers,*) "$@" --no-deps google-tunix==0.1.7 ||
-    echo "NO tunix in $folder: the tests on its models are skipped" >&2 ;;
+  # BrowserGym pins a Playwright that has no build for this Python.
+  *,peers,*) "$@" --no-deps google-tunix==0.1.7 \
+    browsergym-core==0.14.3 browsergym-miniwob==0.14.3 ||
+    echo "NO tunix or BrowserGym in $folder: their tests are skipped" >&2 ;;
 esac
 case ,$extras, in
   # The pinned libtpu is the tests' compiler. To run on a TPU, jax requires its own.
   *,tpu,*) sed '/^libtpu==/d' "$pins" >"$folder/pins.txt" && pins=$folder/pins.txt ;;
 esac
-# shellcheck disable=SC2086  # $cuda is two words or none
-set -- "$@" --constraint "$pins" $cuda
+set -- "$@" --constraint "$pins"
 
 # The peers that not every package index has are added one by one, below.
 requested=$extras
 extras=$(echo ",$extras," | sed 's/,peers,/,peers-base,/; s/^,//; s/,$//')
-"$@" --editable ".${extras:+[$extras]}" ||
+# shellcheck disable=SC2086  # $cuda is two words or none
+"$@" $cuda --editable ".${extras:+[$extras]}" ||
   die "$name could not install jaxlab${extras:+[$extras]}: its error is above"
 case ,$requested, in
   *,peers,*) ;;
@@ -97,10 +99,13 @@ skip_peer() {
 
 # PyPI's torch for Linux needs CUDA, which constraints/no-cuda.txt refuses at once. So
 # the first attempt succeeds with a CPU wheel that the user has configured, or on a
-# platform without CUDA. The second takes the CPU build from torch's own index.
+# platform without CUDA. The second takes the CPU build from torch's own index, and the
+# last takes PyPI's with its 3 GB.
 with_torch=".[$extras,peers-torch]"
-"$@" --editable "$with_torch" 2>"$folder/torch.log" ||
-  { [ -n "$uv" ] && "$@" --torch-backend cpu --editable "$with_torch"; } ||
+# shellcheck disable=SC2086
+"$@" $cuda --editable "$with_torch" 2>"$folder/torch.log" ||
+  { [ -n "$uv" ] && "$@" --torch-backend cpu --editable "$with_torch" 2>>"$folder/torch.log"; } ||
+  "$@" --editable "$with_torch" 2>>"$folder/torch.log" ||
   skip_peer torch "To try again, put torch's CPU wheel in a folder, name that by" \
     "PIP_FIND_LINKS=FOLDER, and remove $folder. See also $folder/torch.log."
 

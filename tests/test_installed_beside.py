@@ -16,10 +16,8 @@ from tests.support import ROOT
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.oldest_python,
     pytest.mark.skipif(
-        sys.version_info >= (3, 12) or platform.system() != "Linux",
-        reason="the environments' versions are for Python 3.11 on Linux",
+        platform.system() != "Linux", reason="the versions are for Linux"
     ),
     pytest.mark.skipif(installed.find_uv() is None, reason="uv is not installed"),
 ]
@@ -78,8 +76,8 @@ ENVIRONMENTS = {
     "levanter": Environment(
         "jax==0.10.2 marin-levanter==0.2.20.dev202606180959 gitpython", LEVANTER
     ),
-    "july-2025": Environment(
-        "numpy==2.3.1 pillow==11.3.0 pyarrow==20.0.0 gymnasium==1.2.0", ARRAYS
+    "october-2025": Environment(
+        "numpy==2.3.4 pillow==11.3.0 pyarrow==22.0.0 gymnasium==1.2.0", ARRAYS
     ),
 }
 

@@ -76,7 +76,7 @@ def toy_project(folder, missing):
         "[build-system]\nrequires = []\nbuild-backend = 'backend'\nbackend-path = ['.']"
     )
     (folder / "constraints").mkdir()
-    for name in ("no-cuda.txt", "py311.txt"):
+    for name in ("no-cuda.txt", "py314.txt"):
         (folder / "constraints" / name).touch()
     (folder / "scripts").symlink_to(SCRIPT.parent)
 

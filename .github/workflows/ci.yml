@@ -1,5 +1,4 @@
-# Calls the `make` targets of .ci/run. The jobs run side by side, so every change gets
-# the whole suite with both the oldest JAX (Python 3.11) and the newest (Python 3.13).
+# Calls the `make` targets of .ci/run, in two jobs that run side by side.
 name: CI
 
 on:
@@ -21,13 +20,8 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
-        id: newest
         with:
-          python-version: "3.13"
-          update-environment: false
-      - uses: actions/setup-python@v5
-        with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: make lint
       - run: make docs
       - name: Keep the built manual, with its references of the API and the commands
@@ -36,24 +30,23 @@ jobs:
           name: manual
           path: site
       - run: make e2e
-      - run: make installed ARGS="${{ steps.newest.outputs.python-path }}"
+      - run: make installed
 
   tests:
     runs-on: ubuntu-latest
     timeout-minutes: 90
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.13"]
     container:
       # .ci/install names Debian's packages. The tests create network namespaces, and
       # need an init process that reaps the processes which they kill.
-      image: python:${{ matrix.python }}-bookworm
+      image: python:3.14-bookworm
       options: --privileged --init --shm-size=4g
     steps:
       - uses: actions/checkout@v4
       - name: Let git read a checkout that the container's user does not own
         run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 26
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
@@ -64,5 +57,4 @@ jobs:
       - run: make test ARGS=--check-types
       - run: make test-all
       - name: Check that the tests with torch were not skipped
-        if: matrix.python == '3.11'
         run: .venv-peers/bin/python -c 'import torch'

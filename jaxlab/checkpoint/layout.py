@@ -65,7 +65,7 @@ def detect_missing(folder: AnyPath, name: str) -> Iterator[None]:
     """Raises `CorruptionError` if a file is not found, and a listing confirms that."""
     try:
         yield
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         if is_listed(folder / name):
             raise
         raise CorruptionError(f"{name} is missing") from None
@@ -99,7 +99,7 @@ def list_names(folder: AnyPath) -> list[str]:
     """Returns the names in a folder, sorted; none if it does not exist."""
     try:
         return sorted(path.name for path in folder.iterdir())
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
 
 

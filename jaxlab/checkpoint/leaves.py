@@ -394,7 +394,7 @@ def _to_python_number(number: Any, kind: type) -> Any:
     """
     try:
         return kind(number) if kind(number) == number else number
-    except (TypeError, ValueError, OverflowError):  # complex, NaN or infinite
+    except TypeError, ValueError, OverflowError:  # complex, NaN or infinite
         return number
 
 

@@ -136,7 +136,7 @@ class Checkpoints:
         """Waits for the pending save, like `wait`."""
         self.wait()
 
-    def __enter__(self) -> "Checkpoints":
+    def __enter__(self) -> Checkpoints:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -103,7 +103,7 @@ def verify_files(folder: AnyPath, process: int = 0, processes: int = 1) -> bool:
         entries += [(size, name, "") for name, size in sizes.items()]
         entries.sort(reverse=True)  # by size, so that the shares are even
         is_newer = manifest.get("version", 1) > VERSION
-    except (ValueError, KeyError, TypeError, AttributeError):
+    except ValueError, KeyError, TypeError, AttributeError:
         raise CorruptionError(f"{FILENAME} is unreadable") from None
     if is_newer:
         raise CheckpointError(

@@ -24,7 +24,7 @@ class Resumed(NamedTuple):
     state: Any
     step: int
     """The step of the restored checkpoint, or 0."""
-    save: "Saver"
+    save: Saver
 
 
 class Saver:

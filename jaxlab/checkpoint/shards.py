@@ -326,5 +326,10 @@ def load_state(
     arrays = []
     for start in range(0, len(named), layout.THREADS):  # bounds the host's memory
         batch = slice(start, start + layout.THREADS)
-        arrays += map(to_device, leaves[batch], layout.map_threads(load, named[batch]))
+        arrays += map(
+            to_device,
+            leaves[batch],
+            layout.map_threads(load, named[batch]),
+            strict=True,
+        )
     return jax.tree.unflatten(treedef, arrays)

@@ -128,7 +128,7 @@ class Snapshots:
     planned: list[Any] = field(default_factory=list)
     writing: int = -1
 
-    def __enter__(self) -> "Snapshots":
+    def __enter__(self) -> Snapshots:
         return self
 
     def __exit__(self, _: object, error: object, *__: object) -> None:

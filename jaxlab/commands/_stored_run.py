@@ -45,9 +45,9 @@ def _has_saved_state(folder: storage.AnyPath) -> bool:
     try:
         names = [x.name for x in root.iterdir()]
         return any(map(str.isdecimal, names)) or any((root / "snapshots").iterdir())
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
-    except (OSError, UserError):  # training reports a folder that it cannot read
+    except OSError, UserError:  # training reports a folder that it cannot read
         return True
 
 
@@ -61,7 +61,7 @@ def _is_run_of(name: str, folder: storage.AnyPath) -> bool:
     try:
         record = json.loads((folder / "versions.json").read_text())
         words = [x for x in record["command"][1:] if x not in ("train", "--debug")]
-    except (OSError, ValueError, KeyError, UserError):
+    except OSError, ValueError, KeyError, UserError:
         return False
     is_named = words and not words[0].startswith("-")
     started = Path(words[0]).stem if is_named else DEFAULT_CONFIG

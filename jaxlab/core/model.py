@@ -138,7 +138,7 @@ class HasDtype(Protocol):
     dtype: str
 
 
-def implements(config: object, protocol: type[_P]) -> TypeGuard[_P]:
+def implements[P](config: object, protocol: type[_P]) -> TypeGuard[_P]:
     """Returns whether a config has all members of a protocol.
 
     Unlike `isinstance` since Python 3.12, it sees members that a wrapper delegates.

@@ -180,7 +180,7 @@ def _learn_merges(
     counts: defaultdict[str, int] = defaultdict(int)
     words_by_pair: defaultdict[str, list[int]] = defaultdict(list)
     for i, word in enumerate(spellings):
-        for pair in map(add, word, word[1:]):
+        for pair in map(add, word, word[1:], strict=False):
             counts[pair] += frequencies[i]
             words_by_pair[pair].append(i)
     queue = [(-counts[pair], pair, ids) for pair, ids in words_by_pair.items()]

@@ -223,7 +223,7 @@ def _read_listing(name: str, commit: str) -> list[str] | None:
     """Returns the paths of a model's files, if an earlier download stored them."""
     try:
         return json.loads(_listing_path(name, commit).read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

@@ -21,7 +21,7 @@ class TokenIds(str):
     in_loss: np.ndarray | None
     """The loss mask; None if it covers every token."""
 
-    def __new__(cls, ids: np.ndarray, in_loss: np.ndarray | None = None) -> "TokenIds":
+    def __new__(cls, ids: np.ndarray, in_loss: np.ndarray | None = None) -> TokenIds:
         """Wraps the ids and their loss mask."""
         self = super().__new__(cls, " " * len(ids))
         self.ids = ids

@@ -76,7 +76,7 @@ class Manifest(NamedTuple):
         """The entries that are not skipped."""
         return [entry for entry in self.entries if not entry.skipped]
 
-    def skip(self, find_reason: Callable[[Entry], str]) -> "Manifest":
+    def skip(self, find_reason: Callable[[Entry], str]) -> Manifest:
         """Skips each used entry for which `find_reason` returns more than ""."""
         entries = []
         for entry in self.entries:

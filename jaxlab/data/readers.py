@@ -515,7 +515,7 @@ def _decode_row(
     for name, decoder in decoders.items():
         try:
             row[name] = _decode(decoder, row[name])
-        except (UserError, RecursionError):
+        except UserError, RecursionError:
             raise UserError(f"{file}, row {number}: {TOO_DEEP}") from None
         except ValueError as error:
             raise UserError(

@@ -129,7 +129,7 @@ TokenArray = np.ndarray | ShardedArray
 """A one-dimensional array of token ids or flags."""
 
 
-def map_files(
+def map_files[Item, Result](
     function: Callable[[_Item], _Result], items: Iterable[_Item], remote: bool
 ) -> list[_Result]:
     """Applies a function that does I/O to each item, concurrently if it is `remote`."""

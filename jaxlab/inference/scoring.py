@@ -111,7 +111,7 @@ def rescore_run(
         theirs.close()
         try:
             return score_batches(predict, batches)
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             raise UserError("the trained model could not be run for scoring") from None
 
 

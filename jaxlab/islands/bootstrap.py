@@ -67,7 +67,7 @@ def find_final_of_rounds(folder: Path, own: Progress) -> Path | None:
     for path in sorted(folder.glob("final-*.snapshot")):
         try:
             header, _ = shards.read_header(path)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             continue
         final = clock.decode_progress(header.description.get("progress"))
         if final is None or not is_state_of_rounds(header.leaves):

@@ -89,7 +89,7 @@ def decode_progress(fields: Any) -> Progress | None:
     try:
         island, step, steps, ancestors = (fields[name] for name in Progress._fields)
         numbers = step, steps, *ancestors.values()
-    except (TypeError, KeyError, AttributeError):
+    except TypeError, KeyError, AttributeError:
         return None
     is_valid = all(type(n) is int and n >= 0 for n in numbers) and steps > 0
     if not (is_valid and isinstance(island, str)):

@@ -187,7 +187,7 @@ class Finale(abc.ABC):
             return None
         try:
             description = shards.read_header(self._final_path)[0].description
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
         final = clock.decode_progress(description.get("progress"))
         own = clock.list_islands(self.progress)

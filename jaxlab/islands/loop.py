@@ -41,7 +41,7 @@ def join(
     lineage: str = "",
     optimizer: optax.GradientTransformation | optax.MultiSteps | None = None,
     **settings: Any,
-) -> "IslandLoop":
+) -> IslandLoop:
     """Joins a group of islands. Iterate over the result, and `sync` after each step.
 
     In a `jax.distributed` job, every process calls it, and the job is one island.
@@ -203,7 +203,7 @@ class IslandLoop:
         if self._step < self._start.steps:  # the final state is the same on all islands
             new = self._skipped_steps.settle(new, self._step - step)
         if new is not trees:
-            trees = tuple(map(update_in_place, trees, new))
+            trees = tuple(map(update_in_place, trees, new, strict=False))
         return trees if others else trees[0]
 
     def metrics(self) -> dict[str, float]:

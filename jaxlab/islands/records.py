@@ -9,6 +9,6 @@ def read_record(path: Path) -> dict[str, Any]:
     """Returns the object in a file; {} if it is missing or corrupt."""
     try:
         value = json.loads(path.read_text())
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return {}
     return value if isinstance(value, dict) else {}

@@ -14,7 +14,7 @@ from jaxlab.parallel.mesh_config import MeshShape, check_multiple
 class GPT(GPTSizes):
     """A decoder-only transformer language model; the defaults follow Llama."""
 
-    def resolved(self, vocab: int) -> "GPT":
+    def resolved(self, vocab: int) -> GPT:
         """Returns the config with derived sizes filled in for a tokenizer's `vocab`.
 
         Raises:

@@ -295,7 +295,7 @@ def _cudnn_supports(
 
     try:
         jax.eval_shape(jax.grad(total), *qkv, *segment_shape)
-    except (RuntimeError, ValueError):  # cuDNN is missing; unsupported shapes
+    except RuntimeError, ValueError:  # cuDNN is missing; unsupported shapes
         return False
     return True
 

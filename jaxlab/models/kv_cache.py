@@ -84,7 +84,7 @@ def cached_attention(
     """
     if isinstance(cache, LayerCache):
         update = partial(_update_slots, positions_bt)
-        cache = LayerCache(*map(update, cache, (k_btke, v_btke)))
+        cache = LayerCache(*map(update, cache, (k_btke, v_btke), strict=True))
         k_bske, v_bske = (x_bkse.swapaxes(1, 2) for x_bkse in cache)
     else:
         rows_b1 = jnp.arange(len(q_bthe))[:, None]

@@ -224,7 +224,9 @@ def _read_tails(tail_fgb: jax.Array, like: _Tail) -> Any:
         values = jax.lax.bitcast_convert_type(part, field.dtype)
         return values.reshape(len(data), *field.shape)
 
-    return treedef.unflatten(map(read, fields, jnp.split(data, ends, axis=1)))
+    return treedef.unflatten(
+        map(read, fields, jnp.split(data, ends, axis=1), strict=False)
+    )
 
 
 def _permute(

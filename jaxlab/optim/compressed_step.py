@@ -47,7 +47,9 @@ def gossip_step(
     all_updates = select_exchanged(state.lag, updates)
     queues = zip(*map(jax.tree.leaves, state.unsent), strict=True)
     controls = jax.tree.leaves(steered.control) if steered else [None] * len(lags)
-    leaves = list(map(_LeafState, thetas, lags, map(list, queues), controls))
+    leaves = list(
+        map(_LeafState, thetas, lags, map(list, queues), controls, strict=True)
+    )
     trained = [i for i, update in enumerate(all_updates) if update is not None]
     rows = np.array(trained, int)
     replica = _Replica([leaves[i] for i in trained], state.replica_std)
@@ -131,14 +133,20 @@ def _exchange(
     thetas = [leaf.theta for leaf in replica.leaves]
     outgoing = [dtypes.widen(leaf.unsent[0]) for leaf in replica.leaves]
     if not settings.overlap:
-        outgoing = list(map(dtypes.add, outgoing, updates))
+        outgoing = list(map(dtypes.add, outgoing, updates, strict=True))
     _, _, recent, estimates, is_on = replica
     notes = None
     if recent and estimates:
         notes = steering.write_notes(recent, estimates, outgoing, settings)
     result = compressed_exchange.exchange(settings, outgoing, thetas, number, notes)
     leaves = map(
-        _advance_leaf, replica.leaves, updates, result.sent, result.received, smoothings
+        _advance_leaf,
+        replica.leaves,
+        updates,
+        result.sent,
+        result.received,
+        smoothings,
+        strict=True,
     )
     if notes and estimates:
         estimates = steering.read_notes(estimates, notes, result.replies, settings)

@@ -69,7 +69,10 @@ def round_fragment(
         values = jax.lax.reduce_precision(values, info.nexp, info.nmant)
         return jnp.where(position < shape[axis], values, 0)  # the padding is not stored
 
-    return _join(arrays, list(map(round_slice, arrays, _split(arrays, pieces, count))))
+    return _join(
+        arrays,
+        list(map(round_slice, arrays, _split(arrays, pieces, count), strict=True)),
+    )
 
 
 def _join(arrays: Sequence[jax.Array], slices: list[jax.Array]) -> Pieces:

@@ -8,7 +8,6 @@ the exchange; each sees both messages, so they agree.
 
 from collections.abc import Sequence
 from functools import partial
-from typing import TypeVar
 
 import chex
 import jax
@@ -19,7 +18,6 @@ from jaxlab.optim import dtypes, inner_axes, modular
 from jaxlab.optim.compression import Difference, decode, encode
 from jaxlab.optim.pairing import row_index
 
-Tree = TypeVar("Tree")
 Message = tuple[jax.Array, ...]
 
 MAX_NORM_RATIO = 1e4
@@ -28,7 +26,7 @@ MIN_TOTAL_WEIGHT = 1e-30
 """Avoids 0 / 0 if no replica is alive."""
 
 
-def average_groups(
+def average_groups[Tree](
     payload: tuple[object, ...],
     residual: chex.ArrayTree,
     table_rsn: np.ndarray,
@@ -189,7 +187,7 @@ def subtract_messages(
         a partner and both messages are plausible; and `Difference.sq_skipped`. That
         counts as distance, which widens the range of the next message.
     """
-    parts = list(map(_subtract, outgoing, wire_dtypes, *messages))
+    parts = list(map(_subtract, outgoing, wire_dtypes, *messages, strict=True))
     checked = parts[:num_params]
     plausible = norms_plausible(
         [x.sent for x in checked], [x.received for x in checked]
@@ -235,7 +233,7 @@ def pair_fractions(
     return paired_n, jnp.where(paired_n, fraction_n, 0), pair_weight_n
 
 
-def permute(
+def permute[Tree](
     messages: Tree, index: chex.Numeric, table_rn: np.ndarray, axis_name: str
 ) -> Tree:
     """Exchanges messages between the partners of row `index`, by a `lax.switch`."""
@@ -252,7 +250,7 @@ def permute(
     return jax.lax.switch(index, [partial(exchange, row) for row in table_rn], messages)
 
 
-def average_all(
+def average_all[Tree](
     payload: chex.ArrayTree,
     axis_name: str,
     axis_size: int,

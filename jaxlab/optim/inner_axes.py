@@ -6,14 +6,14 @@ its shard, so decisions and statistics are combined over them.
 """
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 
-Result = TypeVar("Result")
 
-
-def call_on_auto_axes(function: Callable[..., Result], *args: Any, like: Any) -> Result:
+def call_on_auto_axes[Result](
+    function: Callable[..., Result], *args: Any, like: Any
+) -> Result:
     """Calls a function with explicit axes made automatic.
 
     Args:
@@ -62,7 +62,7 @@ def group_by_manual_axes(arrays: list[jax.Array], replica_axis: str) -> list[lis
     return list(groups.values())
 
 
-def cast_varying(tree: Result, replica_axis: str) -> Result:
+def cast_varying[Result](tree: Result, replica_axis: str) -> Result:
     """Under `shard_map`, casts arrays to varying over the replica axis.
 
     Both branches of a `lax.cond` must have the same type, and constants do not vary.

@@ -6,14 +6,12 @@ as well as a global average.
 """
 
 from collections.abc import Collection
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import chex
 import jax
 import jax.numpy as jnp
 import optax
-
-Tree = TypeVar("Tree")
 
 
 class ExchangedState(NamedTuple):
@@ -56,7 +54,7 @@ def extract(state: optax.OptState, fields: Collection[str]) -> ExchangedState:
     )
 
 
-def insert(state: Tree, fields: Collection[str], extras: ExchangedState) -> Tree:
+def insert[Tree](state: Tree, fields: Collection[str], extras: ExchangedState) -> Tree:
     """Returns `state` with its exchanged subset replaced."""
     if extras.named:
         named = iter(extras.named)

@@ -46,7 +46,9 @@ def take_outer_step(
     errors, agreement_a = carry["residual"]
     fast = outer_update.select_exchanged(carry["slow"], theta)
     deltas = [x.astype(s.dtype) - s for x, s in zip(fast, slows, strict=True)]
-    averages = map(partial(_average, settings), deltas, jax.tree.leaves(errors))
+    averages = map(
+        partial(_average, settings), deltas, jax.tree.leaves(errors), strict=True
+    )
     means, errors, seen = zip(*averages, strict=True)
 
     seen_a = inner_axes.mean_over_shards(jnp.stack(seen), settings.axis_name)
@@ -62,9 +64,13 @@ def take_outer_step(
         nesterov = settings._replace(nesterov=True)
         return outer_update.apply_outer_update(nesterov, hparams, *arrays)
 
-    steps = map(step, range(len(slows)), jax.tree.leaves(carry["momentum"]))
+    steps = map(
+        step, range(len(slows)), jax.tree.leaves(carry["momentum"]), strict=True
+    )
     new, slow, momentum = map(treedef.unflatten, zip(*steps, strict=True))
-    sq_distance = gossip.sum_of_squares(list(map(jnp.subtract, deltas, means)))
+    sq_distance = gossip.sum_of_squares(
+        list(map(jnp.subtract, deltas, means, strict=True))
+    )
     sq_distance = inner_axes.mean_over_shards(sq_distance, settings.axis_name)
     extras = inner_state.to_offsets(carry["extras"], theta)
     theta = jax.tree.map(

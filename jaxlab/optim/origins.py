@@ -51,7 +51,9 @@ def join_replicas(
         return jnp.where(is_apart, dtypes.add(theta, lag).astype(unsent.dtype), unsent)
 
     unsent = [
-        treedef.unflatten(map(restart, jax.tree.leaves(x), thetas, lags, is_apart_a))
+        treedef.unflatten(
+            map(restart, jax.tree.leaves(x), thetas, lags, is_apart_a, strict=True)
+        )
         for x in state.unsent
     ]
     return state._replace(unsent=tuple(unsent))

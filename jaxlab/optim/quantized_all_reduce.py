@@ -6,7 +6,6 @@ Both transfers are quantized, and all replicas get bitwise identical results.
 
 import math
 from functools import partial
-from typing import TypeVar
 
 import chex
 import jax
@@ -16,10 +15,8 @@ from jax.typing import DTypeLike
 from jaxlab.optim import gossip
 from jaxlab.optim.compression import BLOCK_SIZE, decode, encode, message_bytes
 
-Extras = TypeVar("Extras")
 
-
-def average_all(
+def average_all[Extras](
     payload: gossip.Tree,
     residual: chex.ArrayTree,
     wire_dtype: str,

@@ -8,7 +8,7 @@ are shared by all replicas and have no such axis. So are the counters of an
 import sys
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -23,8 +23,6 @@ from jaxlab.optim.noloco import NoLoCoState
 from jaxlab.optim.pairing import neighbor_table
 from jaxlab.system.replicas import unbox
 
-Tree = TypeVar("Tree")
-
 SHARED_FIELDS = "count", "key"
 ACCUMULATION_COUNTERS = "mini_step", "gradient_step"
 STEP_SKIPPING_STATES = (
@@ -35,7 +33,7 @@ STEP_SKIPPING_STATES = (
 `noloco` rejects being wrapped in one."""
 
 
-def map_replicas(
+def map_replicas[Tree](
     own: Callable[[Any], object], shared: Callable[[Any], object], tree: Tree
 ) -> Tree:
     """Maps `own` over per-replica leaves and `shared` over shared leaves.
@@ -157,19 +155,19 @@ def _field_name(path: tuple[Any, ...]) -> str:
     return jax.tree_util.keystr(path[:1], simple=True)
 
 
-def replica_specs(state: Tree, axis_name: str = "replica") -> Tree:
+def replica_specs[Tree](state: Tree, axis_name: str = "replica") -> Tree:
     """Returns `shard_map` specs: `P()` for shared leaves, else `P(axis_name)`."""
     return map_replicas(
         lambda _: PartitionSpec(axis_name), lambda _: PartitionSpec(), state
     )
 
 
-def replica_axes(state: Tree) -> Tree:
+def replica_axes[Tree](state: Tree) -> Tree:
     """Returns `vmap` axes: None for a `NoLoCoState`'s `count` and `key`, else 0."""
     return map_replicas(lambda _: 0, lambda _: None, state)
 
 
-def replicate(state: Tree, axis_size: int) -> Tree:
+def replicate[Tree](state: Tree, axis_size: int) -> Tree:
     """Broadcasts one replica's parameters or state along a new leading axis.
 
     All replicas get the same PRNG keys; see `replicate_state` for a training loop.
@@ -179,7 +177,7 @@ def replicate(state: Tree, axis_size: int) -> Tree:
     )
 
 
-def resize(state: Tree, axis_size: int) -> Tree:
+def resize[Tree](state: Tree, axis_size: int) -> Tree:
     """Changes the number of replicas in stacked parameters or state.
 
     Shrinking keeps the first replicas. Growing copies existing ones cyclically, and
@@ -202,7 +200,7 @@ def resize(state: Tree, axis_size: int) -> Tree:
     return _map_arrays(partial(_resize_array, axis_size=axis_size), state)
 
 
-def clear_variates(state: Tree) -> Tree:
+def clear_variates[Tree](state: Tree) -> Tree:
     """Sets the controls of gossip and `correct_drift` to zero, for other replicas.
 
     Only all control variates together sum to zero. Those of some replicas would bias
@@ -259,7 +257,7 @@ def _check_untracked_params(tree: Any) -> None:
             )
 
 
-def _restart_gossip(state: Tree, axis_size: int) -> Tree:
+def _restart_gossip[Tree](state: Tree, axis_size: int) -> Tree:
     """Averages the first `axis_size` replicas, and clears what they had to send.
 
     `expected_params` is averaged too. If the parameters are not in `state`, they stay
@@ -274,7 +272,7 @@ def _restart_gossip(state: Tree, axis_size: int) -> Tree:
     return clear_unsent(_map_arrays(average, state), axis_size)
 
 
-def clear_unsent(state: Tree, axis_size: int) -> Tree:
+def clear_unsent[Tree](state: Tree, axis_size: int) -> Tree:
     """Gives gossip the neighbors of `axis_size` replicas, and nothing to send."""
 
     def clear(node: Any) -> Any:
@@ -290,7 +288,7 @@ def clear_unsent(state: Tree, axis_size: int) -> Tree:
     return jax.tree.map(clear, state, is_leaf=_is_gossip)
 
 
-def mean_params(params: Tree) -> Tree:
+def mean_params[Tree](params: Tree) -> Tree:
     """Averages parameters over replicas, giving the model to evaluate and export.
 
     Of integers, booleans and PRNG keys, it takes replica 0's.
@@ -321,7 +319,7 @@ def is_array(x: object) -> bool:
     return isinstance(x, jax.Array | np.ndarray | np.number | np.bool_)
 
 
-def numbers_to_arrays(tree: Tree, keep_bools: bool = False) -> Tree:
+def numbers_to_arrays[Tree](tree: Tree, keep_bools: bool = False) -> Tree:
     """Converts Python numbers as `jit` does; those in Equinox modules are settings."""
     module = getattr(sys.modules.get("equinox"), "Module", ())
 
@@ -334,6 +332,6 @@ def numbers_to_arrays(tree: Tree, keep_bools: bool = False) -> Tree:
     return jax.tree.map(convert, tree, is_leaf=lambda x: isinstance(x, module))
 
 
-def _map_arrays(function: Callable[[Any], object], tree: Tree) -> Tree:
+def _map_arrays[Tree](function: Callable[[Any], object], tree: Tree) -> Tree:
     """Maps over the per-replica arrays, and leaves all other leaves as they are."""
     return map_replicas(lambda x: function(x) if is_array(x) else x, lambda x: x, tree)

@@ -231,7 +231,7 @@ def _observe(
         samples_s = jnp.broadcast_to(jnp.float32(samples_s), SAMPLES)
         return jnp.append(jnp.stack([_dot(*pair) for pair in pairs]), samples_s)
 
-    measured = jnp.stack(list(map(measure, *arrays)))
+    measured = jnp.stack(list(map(measure, *arrays, strict=True)))
     measured = inner_axes.mean_over_shards(measured, axis_name)
     seen_a4, samples_as = jnp.split(measured, [4], axis=1)
     # A step that is skipped or only accumulates says nothing about the updates.

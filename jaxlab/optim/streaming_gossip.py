@@ -262,7 +262,7 @@ def _check_target(values: jax.Array) -> Outcome:
 
 
 def _check_exchange(
-    estimate: Pieces, own: "_Decoded", other: "_Decoded", fraction: ArrayLike
+    estimate: Pieces, own: _Decoded, other: _Decoded, fraction: ArrayLike
 ) -> Outcome:
     """Returns the outcome. Sizes are mean squares, and both islands get the same."""
     count = float(sum(x.size for x in estimate))

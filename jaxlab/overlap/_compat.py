@@ -103,7 +103,7 @@ def _can_open_vjp() -> bool:
     vjp_fn = jax.eval_shape(lambda x: jax.vjp(jax.lax.neg, x)[1], scalar)
     try:
         _, _, jaxpr, _ = vjp_fn.fun.args
-    except (AttributeError, ValueError):
+    except AttributeError, ValueError:
         return False
     return isinstance(jaxpr, core.Jaxpr) and dataclasses.is_dataclass(vjp_fn)
 
@@ -364,7 +364,7 @@ def split_compiler_options(fn: Any) -> tuple[Callable[..., Any], dict[str, Any]]
     def rebuild(side: str) -> Any:
         layouts = getattr(info, f"{side}_layouts_leaves")
         shardings = getattr(info, f"{side}_shardings_leaves")
-        leaves = map(with_layout, shardings, layouts)
+        leaves = map(with_layout, shardings, layouts, strict=False)
         return getattr(info, f"{side}_shardings_treedef").unflatten(leaves)
 
     shardings = {"out_shardings": rebuild("out")}

@@ -54,7 +54,9 @@ def preserve_mutations(
         before, tree_before = jax.tree.flatten((args, kwargs), is_leaf=is_module)
         result = fn(*args, **kwargs)
         after, tree_after = jax.tree.flatten((args, kwargs), is_leaf=is_module)
-        if tree_before == tree_after and all(map(operator.is_, before, after)):
+        if tree_before == tree_after and all(
+            map(operator.is_, before, after, strict=True)
+        ):
             return result, None
         return result, jax.tree.unflatten(tree_after, _mark_unchanged(before, after))
 
@@ -115,8 +117,8 @@ def _write_back(originals: tuple[Any, ...], changed: tuple[Any, ...]) -> None:
         new_children, tree_after = jax.tree.flatten(new, is_leaf=lambda x: x is not new)
         if tree != tree_after or any(part is old for part in children):
             return new
-        updated = list(map(put, children, new_children))
-        same = all(map(operator.is_, children, updated))
+        updated = list(map(put, children, new_children, strict=True))
+        same = all(map(operator.is_, children, updated, strict=True))
         return old if same else jax.tree.unflatten(tree, updated)
 
     for old, new in zip(originals, changed, strict=True):

@@ -9,7 +9,7 @@ import dataclasses
 import functools
 import warnings
 from collections.abc import Callable, Hashable, Sequence
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import jax
 from jax.core import Tracer
@@ -45,8 +45,6 @@ from jaxlab.overlap.rewriting.graph import ALREADY_OVERLAPS
 from jaxlab.overlap.spmd import partitioner, propagation, vjp
 from jaxlab.overlap.spmd.propagation import MeshInfo
 from jaxlab.system.logs import get_logger
-
-T = TypeVar("T")
 
 logger = get_logger(__name__)
 
@@ -624,7 +622,7 @@ def _find_obstacle(
     return ""
 
 
-def _attempt(
+def _attempt[T](
     jaxpr: Jaxpr, rewrite: Callable[[Context], T], context: Context, devices: int = 1
 ) -> T | None:
     """Runs `rewrite` and records its sites; returns None to keep the original jaxpr.

@@ -21,7 +21,7 @@ def tpu_hosts() -> int:
         return 1
     try:
         return cluster.get_process_count() if cluster.is_env_present() else 1
-    except (ImportError, OSError):
+    except ImportError, OSError:
         return 1
 
 

@@ -1,14 +1,10 @@
 """Shards a batch over hosts: each loads its own examples into global arrays."""
 
-from typing import TypeVar
-
 import jax
 import numpy as np
 from jax.sharding import NamedSharding
 
 from jaxlab.parallel.mesh import partition_spec
-
-Tree = TypeVar("Tree")
 
 
 def batch_sharding(mesh: jax.sharding.Mesh) -> NamedSharding:
@@ -23,7 +19,7 @@ def local_rows(mesh: jax.sharding.Mesh, rows: int) -> np.ndarray:
     return np.unique(np.concatenate(local))
 
 
-def put_batch(
+def put_batch[Tree](
     mesh: jax.sharding.Mesh, batch: Tree, rows: int, local: np.ndarray
 ) -> Tree:
     """Builds global arrays [micro-batch, batch, sequence] from this process's shard.

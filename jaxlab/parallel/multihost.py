@@ -6,14 +6,13 @@ not communicate.
 
 import json
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 import numpy as np
 
 from jaxlab.errors import CheckpointError, UserError
 
-T = TypeVar("T")
 FIRST_ROUND_BYTES = 2**14
 """Bytes broadcast in the first round; a longer message takes a second one."""
 
@@ -35,7 +34,7 @@ def broadcast_from_process_0(decide: Callable[[], Any]) -> Any:
     return message["value"]
 
 
-def create_on_process_0(create: Callable[[], T]) -> T | None:
+def create_on_process_0[T](create: Callable[[], T]) -> T | None:
     """Returns `create()` on process 0, else None; all raise its `UserError`."""
     created: list[T] = []
     broadcast_from_process_0(lambda: created.append(create()))

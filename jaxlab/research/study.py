@@ -6,7 +6,7 @@ import os
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from jaxlab.config_json import from_stored_dict, to_stored_dict
 from jaxlab.errors import ConfigError, UserError
@@ -39,7 +39,6 @@ from jaxlab.system.files import normalize_path
 from jaxlab.system.package import shipped_configs
 
 logger = logs.get_logger(__name__)
-T = TypeVar("T", ModelOptions, Settings, Budget)
 _SUCCESSOR = "-continued"
 """The suffix of the folder in which an earlier release's study continues."""
 _OWN_OPTIONS = study_format.OPTION, config_names.OPTION, "recorded", "reviewed"
@@ -444,7 +443,9 @@ def read_model_options(options: Mapping[str, Any]) -> dict[str, Any]:
     return row
 
 
-def options_from_json(cls: type[T], row: Mapping[str, Any]) -> T:
+def options_from_json[T: (ModelOptions, Settings, Budget)](
+    cls: type[T], row: Mapping[str, Any]
+) -> T:
     """Builds an options dataclass from JSON, ignoring unknown fields."""
     fields = {f.name: f for f in dataclasses.fields(cls)}
     row = from_stored_dict(cls, row)

@@ -22,7 +22,7 @@ class _Since:
 
     version: int
 
-    def __get__(self, study_format: "StudyFormat | None", owner: type) -> bool:
+    def __get__(self, study_format: StudyFormat | None, owner: type) -> bool:
         return (study_format or LATEST).version >= self.version
 
 

@@ -68,7 +68,7 @@ def _convert_argument(value: Any, parameter: inspect.Parameter | None) -> Any:
     kind_name = str(getattr(kind, "__name__", kind)).removesuffix(" | None")
     try:
         return _PARSERS.get(kind_name, str)(value)
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         raise ConfigError(
             f"{parameter.name} is {value!r}, but must be of type {kind_name}"
         ) from None

@@ -21,7 +21,7 @@ def adopt_stored_settings(run: RLRun) -> RLRun:
     """Fills the `_FIELDS` that are None from the run's `config.json`, if it exists."""
     try:
         stored = json.loads(Path(run.out, "config.json").read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return run
     for section, kind, name in _FIELDS:
         options = getattr(run, section)

@@ -40,7 +40,7 @@ _REPEATABLE = re.compile(
 )
 """Client errors that a repeat cures; the last follows a lost reply to a completion."""
 _TRANSCODED = re.compile(r"GCS error: (Content-Length|ETag) Header missing")
-_clients: dict[tuple, "_Connection"] = {}
+_clients: dict[tuple, _Connection] = {}
 T = TypeVar("T")
 
 
@@ -60,7 +60,7 @@ class TranscodedError(StorageError):
     """Cloud Storage decompresses the object as it serves it, which obstore rejects."""
 
 
-def request(scheme: str, bucket: str, key: str, call: Callable[[Any], T]) -> T:
+def request[T](scheme: str, bucket: str, key: str, call: Callable[[Any], T]) -> T:
     """Returns `call(client)`, which must be safe to repeat; `key` is for messages."""
     connection = _connect(scheme, bucket, key)
     url = f"{scheme}://{bucket}/{key}"
@@ -70,7 +70,7 @@ def request(scheme: str, bucket: str, key: str, call: Callable[[Any], T]) -> T:
         return connection.run(call)
     except FileNotFoundError:
         raise FileNotFoundError(errno.ENOENT, "No such object", url) from None
-    except (exceptions.AlreadyExistsError, exceptions.PreconditionError):
+    except exceptions.AlreadyExistsError, exceptions.PreconditionError:
         raise ConflictError(f"another process has changed {url}; rerun") from None
     except (exceptions.BaseError, CredentialsError) as error:
         if "status code: 416" in str(error):

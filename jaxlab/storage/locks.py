@@ -32,7 +32,7 @@ from jaxlab.system import logs
 logger = logs.get_logger(__name__)
 
 LEASE_SECONDS = 30.0
-_leases: dict[AnyPath, "_Lease"] = {}
+_leases: dict[AnyPath, _Lease] = {}
 """This process's leases, by the folder that they protect."""
 
 
@@ -90,7 +90,7 @@ def _flock(file: Any) -> bool:
 
 
 @contextlib.contextmanager
-def _hold(path: AnyPath, wait: bool) -> Iterator["_Lease"]:
+def _hold(path: AnyPath, wait: bool) -> Iterator[_Lease]:
     lease = _Lease(path)
     stop = threading.Event()
     lease.acquire(wait)

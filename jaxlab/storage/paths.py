@@ -56,7 +56,7 @@ class BucketPath:
     def __repr__(self) -> str:
         return f"BucketPath({str(self)!r})"
 
-    def __truediv__(self, other: str | os.PathLike) -> "BucketPath":
+    def __truediv__(self, other: str | os.PathLike) -> BucketPath:
         key = posixpath.normpath(posixpath.join("/", self.key, other))
         return BucketPath(self.scheme, self.bucket, key.strip("/"))
 
@@ -66,7 +66,7 @@ class BucketPath:
         return self.key.rpartition("/")[2] or self.bucket
 
     @property
-    def parent(self) -> "BucketPath":
+    def parent(self) -> BucketPath:
         """The enclosing folder; the root is its own parent."""
         return self / ".."
 
@@ -85,15 +85,15 @@ class BucketPath:
         """The name without its last extension."""
         return self.name.removesuffix(self.suffix)
 
-    def with_name(self, name: str) -> "BucketPath":
+    def with_name(self, name: str) -> BucketPath:
         """Returns the sibling of this name."""
         return self.parent / name
 
-    def with_suffix(self, suffix: str) -> "BucketPath":
+    def with_suffix(self, suffix: str) -> BucketPath:
         """Returns the sibling with another last extension."""
         return self.with_name(self.stem + suffix)
 
-    def resolve(self) -> "BucketPath":
+    def resolve(self) -> BucketPath:
         """Returns the path itself, which is always absolute."""
         return self
 
@@ -137,17 +137,17 @@ class BucketPath:
         fresh = self / "."
         return fresh.is_file() or fresh.is_dir()
 
-    def iterdir(self) -> Iterator["BucketPath"]:
+    def iterdir(self) -> Iterator[BucketPath]:
         """Yields the folder's objects and folders, sorted; nothing if it is missing."""
         listing = self.request(lambda c: c.list_with_delimiter(self.key or None))
         entries = {x["path"]: _to_stat(x) for x in listing["objects"]}
         return self._to_paths(entries | dict.fromkeys(listing["common_prefixes"]))
 
-    def rglob(self, pattern: str) -> Iterator["BucketPath"]:
+    def rglob(self, pattern: str) -> Iterator[BucketPath]:
         """Yields the objects and folders at any depth that match a pattern."""
         return self.glob(f"**/{pattern}")
 
-    def glob(self, pattern: str) -> Iterator["BucketPath"]:
+    def glob(self, pattern: str) -> Iterator[BucketPath]:
         """Yields the objects and folders that match a relative pattern, sorted."""
         first, *rest = parts = PurePosixPath(pattern).parts
         if rest and not re.search(r"[*?\[]", first):
@@ -155,7 +155,7 @@ class BucketPath:
         paths = self._walk() if rest or first == "**" else self.iterdir()
         return (p for p in paths if _matches(p.relative_to(self).parts, parts))
 
-    def list_objects(self) -> list["BucketPath"]:
+    def list_objects(self) -> list[BucketPath]:
         """Returns the objects at any depth below this key, sorted, from one listing."""
         objects = self.request(lambda c: c.list(self.key or None).collect())
         folders = _find_folders(x["path"] for x in objects)
@@ -163,7 +163,7 @@ class BucketPath:
         files = [x for x in objects if x["size"] or x["path"] not in folders]
         return list(self._to_paths({x["path"]: _to_stat(x) for x in files}))
 
-    def fetch(self) -> "BucketPath":
+    def fetch(self) -> BucketPath:
         """Returns this path with the object's content, which one request downloads."""
         is_empty = self._listed is not None and not self._listed.st_size
         content = b"" if is_empty else self.read_bytes()
@@ -202,13 +202,13 @@ class BucketPath:
         with contextlib.suppress(FileNotFoundError):
             self.request(lambda c: c.delete(self.key))
 
-    def _walk(self) -> Iterator["BucketPath"]:
+    def _walk(self) -> Iterator[BucketPath]:
         objects = self.request(lambda c: c.list(self.key or None).collect())
         # An empty object may be a folder marker, whose final slash obstore drops.
         entries = {x["path"]: _to_stat(x) if x["size"] else None for x in objects}
         return self._to_paths(entries | dict.fromkeys(_find_folders(entries)))
 
-    def _to_paths(self, entries: dict[str, Any]) -> Iterator["BucketPath"]:
+    def _to_paths(self, entries: dict[str, Any]) -> Iterator[BucketPath]:
         return (
             BucketPath(self.scheme, self.bucket, key, entries[key])
             for key in sorted(entries)

@@ -30,7 +30,7 @@ WriteScalars = Callable[[int, Mapping[str, float]], object]
 _Method = TypeVar("_Method")
 
 
-def accepts_counts(make_step: _Method) -> _Method:
+def accepts_counts[Method](make_step: _Method) -> _Method:
     """Declares that a `make_step` takes a `gradient` that also returns token counts.
 
     It marks the method, not the class, so that a subclass's own `make_step` does not

@@ -11,9 +11,6 @@ import glob
 import os
 import sys
 from collections.abc import Callable, Mapping
-from typing import TypeVar
-
-T = TypeVar("T")
 
 MODE_ENV = "JAXLAB_ALLOCATOR"
 """Environment variable: "default" disables tuning; "tuned" marks it as applied."""
@@ -64,7 +61,7 @@ def tuned_environment(environment: Mapping[str, str]) -> dict[str, str] | None:
     return {**environment, "GLIBC_TUNABLES": joined, MODE_ENV: "tuned"}
 
 
-def limit_heap_growth(call: Callable[..., T], size: int) -> Callable[..., T]:
+def limit_heap_growth[T](call: Callable[..., T], size: int) -> Callable[..., T]:
     """Wraps `call`, which allocates and frees `size` bytes, to bound resident memory.
 
     Small allocations fragment the freed block until it is too small. malloc then takes
@@ -113,7 +110,7 @@ def _has_glibc() -> bool:
         return False
     try:
         return (os.confstr("CS_GNU_LIBC_VERSION") or "").startswith("glibc")
-    except (OSError, ValueError):  # musl does not define this name
+    except OSError, ValueError:  # musl does not define this name
         return False
 
 

@@ -30,7 +30,7 @@ class _AutoStr(_Auto, str):
 class AutoFields:
     """The base class of the configs with marked values, which a deep copy keeps."""
 
-    def __deepcopy__(self, memo: dict[int, Any]) -> "AutoFields":
+    def __deepcopy__(self, memo: dict[int, Any]) -> AutoFields:
         duplicate = copy.copy(self)
         for name, value in vars(self).items():
             if not isinstance(value, _Auto):

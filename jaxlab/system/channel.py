@@ -152,7 +152,7 @@ class Channel:
             envelope = self._codec.loads(data)
             kind = envelope["kind"]
             body = envelope["body"]
-        except (ValueError, TypeError, KeyError, RecursionError):
+        except ValueError, TypeError, KeyError, RecursionError:
             return None
         if not isinstance(kind, str) or not isinstance(body, dict):
             return None
@@ -168,7 +168,7 @@ def find_bind_address(host: str) -> str:
     """
     try:
         address = gethostbyname(host)
-    except (OSError, UnicodeError):  # an IPv6 address; or binding reports the error
+    except OSError, UnicodeError:  # an IPv6 address; or binding reports the error
         return host
     is_literal = host.replace(".", "").isdecimal()
     is_local = is_literal or "localhost" in host.lower().split(".")

@@ -13,5 +13,5 @@ def find_private(name: str) -> Any:
     """Returns the object with a name such as "package.module:attribute", or None."""
     try:
         return pkgutil.resolve_name(name)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return None

@@ -133,7 +133,7 @@ def read_state(pid: int, proc: Path = Path("/proc")) -> tuple[str, int]:
         return stat.state, stat.started
     except PermissionError:
         pass  # /proc may hide other users' processes
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         if (proc / "self/stat").exists():
             return "", 0
     try:

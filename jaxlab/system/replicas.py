@@ -65,7 +65,7 @@ class Replicas:
         """Returns a scalar's mean as a Python number."""
         return self._read().item()
 
-    def block_until_ready(self) -> "Replicas":
+    def block_until_ready(self) -> Replicas:
         """Waits until the values have been computed."""
         return jax.block_until_ready(self)
 

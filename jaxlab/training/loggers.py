@@ -65,7 +65,7 @@ def _is_installed(package: str) -> bool:
 
 def open_loggers(
     loggers: Iterable[object], folder: AnyPath | None
-) -> list["GuardedLogger"]:
+) -> list[GuardedLogger]:
     """Opens the loggers other than the run's own files; none if `folder` is None."""
     if folder is None:
         return []

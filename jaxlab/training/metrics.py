@@ -167,7 +167,7 @@ class Writer:
             for output in reversed([self._rows, self._events, *self._loggers]):
                 stack.callback(output.close)
 
-    def __enter__(self) -> "Writer":
+    def __enter__(self) -> Writer:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -275,7 +275,7 @@ def _read_rows(path: AnyPath) -> list[tuple[str, dict[str, Any]]]:
         try:
             row = json.loads(line)
             int(row["step"])
-        except (ValueError, TypeError, KeyError, RecursionError):
+        except ValueError, TypeError, KeyError, RecursionError:
             raise UserError(
                 f"{path}, line {number} is no row of metrics; remove that line"
             ) from None

@@ -90,7 +90,7 @@ def read_resumed_json(run: config.Run) -> dict[str, Any] | None:
     """Returns the JSON of `load_resumed_config`, which needs no class of the user's."""
     try:
         stored = config.read_json(storage.as_path(run.out) / "config.json")
-    except (OSError, ConfigError):
+    except OSError, ConfigError:
         return None
     sections = {"checkpoint", "data", "evaluate"}
     if not (isinstance(stored, dict) and sections <= stored.keys()):
@@ -244,7 +244,7 @@ def describe_lr_jump(run: config.Run, start: int) -> str | None:
             return None
         old = np.asarray(old_optimizer.learning_rate(before.steps)(start - 1)).item()
         new = np.asarray(optimizer.learning_rate(run.steps)(start)).item()
-    except (TypeError, UserError):
+    except TypeError, UserError:
         return None  # a config of the user's, whose schedule is unknown
     if old <= 0 or 2 / 3 < new / old < 3 / 2:
         return None

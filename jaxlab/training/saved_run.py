@@ -47,7 +47,7 @@ def is_run(path: str | AnyPath | None) -> bool:
         return False
     try:
         settings = json.loads((to_folder(path) / "config.json").read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     return isinstance(settings, dict) and {"type", "out"} <= settings.keys()
 

@@ -2,11 +2,9 @@
 
 Builds the wheel, installs it outside the checkout with the newest versions of all
 dependencies and no extra, runs the imports that users are told to write, and trains,
-exports and generates in an empty folder. The last Python then gets the extra
-`research`, and runs the five components and the README's program. Python 3.11 does all
-of this again with the lowest versions that pyproject.toml admits. Run it by
-`make installed`; ARGS="python3.12 python3.13" selects the Pythons for the newest
-versions, by default this one and the newest other.
+exports and generates in an empty folder. It then gets the extra `research`, and runs
+the five components and the README's program. All of this is repeated with the lowest
+versions that pyproject.toml admits. Run it by `make installed`.
 """
 
 import os
@@ -21,7 +19,6 @@ import tomllib
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-OLDEST_PYTHON = "3.11"
 TEXT = "def greet(name):\n    return 'hello ' + name\n\n\n" * 200
 TRAIN = (
     "jaxlab train gpt_tiny --steps 4 --batch-size 2 --seq-len 64 --data.corpus text.txt"
@@ -36,24 +33,6 @@ COMMANDS = [
     "jaxlab export bpe exported",
     "jaxlab generate exported --prompt def --tokens 8",
 ]
-
-
-def version(python: str) -> str | None:
-    """Returns a Python's version, such as 3.12; None if it does not run."""
-    code = "import sys; print('%d.%d' % sys.version_info[:2])"
-    try:
-        result = subprocess.run([python, "-c", code], capture_output=True, text=True)
-    except OSError:
-        return None
-    return result.stdout.strip() if result.returncode == 0 else None
-
-
-def pythons() -> list[str]:
-    """Returns this Python, and the newest other one that the wheel supports."""
-    current = version(sys.executable)
-    names = [f"python3.{minor}" for minor in (13, 12, 11)]
-    others = [name for name in names if version(name) not in (current, None)]
-    return [sys.executable, *others[:1]]
 
 
 def run(folder: Path, *argv: str | Path) -> str:
@@ -111,26 +90,23 @@ def run_commands(work: Path, venv_python: Path) -> None:
             raise SystemExit(f"{command} did not continue its prompt:\n{output}")
 
 
-def check(
-    python: str, wheel: Path, folder: Path, options: list[str], with_components: bool
-) -> None:
+def check(wheel: Path, folder: Path, options: list[str]) -> None:
     """Installs the wheel with these options, and uses it in `folder`/work."""
     work = folder / "work"
     work.mkdir(parents=True)
-    venv_python = create_environment(python, folder / "env")
+    venv_python = create_environment(sys.executable, folder / "env")
     install(work, venv_python, str(wheel), *options)
     code = "from importlib.metadata import version as v; print(v('jax'), v('flax'))"
     versions = run(work, venv_python, "-c", code).split()
-    print("Python {}: jax {}, flax {}".format(version(python), *versions))
+    print("jax {}, flax {}".format(*versions))
     run_commands(work, venv_python)
 
-    if with_components:
-        install(work, venv_python, f"{wheel}[research]", *options)
-        run(work, venv_python, ROOT / "tests/e2e/components.py")
+    install(work, venv_python, f"{wheel}[research]", *options)
+    run(work, venv_python, ROOT / "tests/e2e/components.py")
 
 
 def main() -> None:
-    """Builds the wheel and checks it for each Python."""
+    """Builds the wheel and checks it with the newest and the lowest versions."""
     with tempfile.TemporaryDirectory() as name:
         top = Path(name)
         wheels = top / "wheels"
@@ -138,21 +114,16 @@ def main() -> None:
         pip = (sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps")
         run(wheels, *pip, "--wheel-dir", wheels, ROOT)
         (wheel,) = wheels.glob("jaxlab-*.whl")
-        chosen = sys.argv[1:] or pythons()
-        for i, python in enumerate(chosen):
-            is_last = i == len(chosen) - 1
-            check(python, wheel, top / str(i), [], with_components=is_last)
-        checks = len(chosen)
-
-        # The oldest releases have wheels only for the Pythons of their time.
-        if find_uv() and version(sys.executable) == OLDEST_PYTHON:
+        check(wheel, top / "newest", [])
+        checks = 1
+        if find_uv():
             bounds = top / "bounds.txt"
             bounds.write_text("\n".join(pin_lower_bounds()))
             options = ["--resolution=lowest-direct", f"--requirements={bounds}"]
-            check(sys.executable, wheel, top / "lowest", options, with_components=True)
+            check(wheel, top / "lowest", options)
             checks += 1
         else:
-            print(f"NOT TESTED: the lowest versions need uv and Python {OLDEST_PYTHON}")
+            print("NOT TESTED: the lowest versions need uv")
         print(f"{checks} passed, 0 failed")
 
 

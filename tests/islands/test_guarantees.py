@@ -337,7 +337,9 @@ def test_foreign_experiments_are_announced_and_never_averaged(has_lineage):
     world.run(40)
     world.lr = 0.0  # only the meeting changes the weights from here on
     islands = [world.resume(x, tasks[x], has_lineage) for x in range(4)]
-    worst = max(map(world.measure_loss, [x.params for x in islands], tasks))
+    worst = max(
+        map(world.measure_loss, [x.params for x in islands], tasks, strict=True)
+    )
     world.run(15)
     # Island 3 meets the other model only through its former partner.
     world.group.hidden = {pair for pair in world.group.hidden if 3 in pair}

@@ -48,7 +48,7 @@ def unsharded(weights, x):
 
 
 def automatic(weights, x):
-    up, down = map(lax.with_sharding_constraint, weights, SPECS)
+    up, down = map(lax.with_sharding_constraint, weights, SPECS, strict=True)
     x = lax.with_sharding_constraint(lax.with_sharding_constraint(x, TOKENS), P())
     return lax.with_sharding_constraint(unsharded((up, down), x), TOKENS)
 
@@ -104,7 +104,7 @@ class LinenMlp(linen.Module):
 
 
 def box(weights):
-    boxes = map(linen.Partitioned, weights, map(tuple, SPECS))
+    boxes = map(linen.Partitioned, weights, map(tuple, SPECS), strict=True)
     return {"params": dict(zip("ab", boxes, strict=True))}
 
 

@@ -74,7 +74,7 @@ def parameters(function: Any, first: int = 0) -> str:
     """
     try:
         signature = inspect.signature(function)
-    except (TypeError, ValueError):  # of a builtin
+    except TypeError, ValueError:  # of a builtin
         return "(*args, **kwargs)"
     empty = inspect.Parameter.empty
     listed = list(signature.parameters.values())[first:]

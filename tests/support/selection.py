@@ -6,15 +6,6 @@ import time
 import pytest
 
 OUT_OF_TIME = "the deadline has passed"
-OLDEST_PYTHON_ONLY = {
-    "browsergym",
-    "peft",
-    "tokenizers.trainers",
-    "torch",
-    "transformers",
-    "trl",
-}
-"""The modules that only the environment of Python 3.11 has."""
 
 
 def pytest_addoption(parser):
@@ -32,17 +23,8 @@ def pytest_addoption(parser):
 
 
 def pytest_configure(config):
-    for marker in (
-        "campaign: a further size, seed or combination, for `make test-campaigns`",
-        "oldest_python: CI runs it with Python 3.11 and the oldest JAX",
-    ):
-        config.addinivalue_line("markers", marker)
-
-
-def pytest_itemcollected(item):
-    required = {name for mark in item.iter_markers("requires") for name in mark.args}
-    if required & OLDEST_PYTHON_ONLY:
-        item.add_marker("oldest_python")
+    marker = "campaign: a further size, seed or combination, for `make test-campaigns`"
+    config.addinivalue_line("markers", marker)
 
 
 def sort_slow_files_first(items):

@@ -3,9 +3,6 @@
 import time
 from collections.abc import Callable, Sequence
 from subprocess import Popen
-from typing import TypeVar
-
-T = TypeVar("T")
 
 PATIENCE_S = 400.0
 """Ends a wait that would never end. Events take seconds, also on a busy machine."""
@@ -13,7 +10,7 @@ FOREVER_S = 3600
 """The sleep of a program that only ends if it is stopped; no test outlasts it."""
 
 
-def wait_until(
+def wait_until[T](
     condition: Callable[[], T],
     *,
     running: Sequence[Popen] = (),

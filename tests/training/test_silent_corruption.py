@@ -9,7 +9,7 @@ import jaxlab.train
 from jaxlab import config
 from jaxlab.errors import UserError
 from jaxlab.health import Baseline, DetectConfig, JobStatus, Kind, Phase, detect_stall
-from jaxlab.health.steer import Job, Slot, SteerConfig, decide
+from jaxlab.health.steer import Job, Situation, Slot, SteerConfig, choose_recovery
 from jaxlab.training.loop import setup
 from tests.support.flipped import flipping
 from tests.support.runs import tiny
@@ -57,12 +57,10 @@ def test_supervisor_restarts_without_the_corrupt_rank(wrong, kept):
     diagnosis = detect_stall(status, 0.1, Baseline(DetectConfig()))
     assert (diagnosis.kind, diagnosis.ranks) == (Kind.CORRUPT, tuple(wrong))
     slots = tuple(Slot("host", i) for i in range(3))
-    job, first = decide(Job(slots), diagnosis, 0.0)
-    job, second = decide(job, diagnosis, 0.3)
+    suspected, first = choose_recovery(Job(slots), diagnosis, Situation(0.0))
+    _, second = choose_recovery(suspected, diagnosis, Situation(0.3))
     assert (first.kind, second.kind) == ("continue", "restart")
     assert second.members == tuple(slots[i] for i in kept)
     all_needed = SteerConfig(sizes=(3,))  # then the bit may have flipped by chance
-    _, again = decide(
-        decide(Job(slots), diagnosis, 0.0)[0], diagnosis, 0.3, config=all_needed
-    )
+    _, again = choose_recovery(suspected, diagnosis, Situation(0.3), all_needed)
     assert again.members == slots

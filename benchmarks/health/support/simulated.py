@@ -256,7 +256,7 @@ class Cluster(Hosts):
         samples: dict[str, list[tuple]] = {host: [] for host in ring}
         while ring and not self._has_exited:
             end = max(map(self._arrival, ring)) + 0.2 * program.step_time
-            end += max(map(self.link_delay, ring, ring[1:] + ring[:1]))
+            end += max(map(self.link_delay, ring, ring[1:] + ring[:1], strict=True))
             end += max(self._delay(host, "starved") for host in ring)
             if end > self.now:
                 break

@@ -99,7 +99,7 @@ def parse_cell(value: Any) -> Any:
     except ValueError:
         try:
             parsed = _parse_literal(value.strip()[:_LITERAL_CHARACTERS])
-        except (ValueError, SyntaxError, TypeError, MemoryError, RecursionError):
+        except ValueError, SyntaxError, TypeError, MemoryError, RecursionError:
             return value
     check_depth(parsed)
     return parsed

@@ -265,7 +265,7 @@ def read_meta(folder: storage.AnyPath) -> dict[str, Any]:
     """Returns meta.json; empty if it is unreadable, which `open_tokens` reports."""
     try:
         return dict(json.loads((folder / "meta.json").read_bytes()))
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return {}
 
 

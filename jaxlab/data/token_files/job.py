@@ -140,7 +140,7 @@ def write_folder(
             job, meta = _run_passes(job, run_tasks, workers.before_bpe)
             with _lock(folder, not alone):
                 _commit(job, meta)
-        except (OSError, UserError, _AlreadyCompleteError):
+        except OSError, UserError, _AlreadyCompleteError:
             # Whoever completes the folder deletes the work folder under the others.
             if not is_complete(folder):
                 if len(parts) == 1:  # there is nothing to resume

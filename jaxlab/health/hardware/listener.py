@@ -163,5 +163,5 @@ def _read_total_memory(root: Path) -> int:
     try:
         rows = (root / "proc/meminfo").read_text().splitlines()
         return next(int(row.split()[1]) for row in rows if row.startswith("MemTotal:"))
-    except (OSError, ValueError, StopIteration, IndexError):
+    except OSError, ValueError, StopIteration, IndexError:
         return 0

@@ -196,7 +196,7 @@ class GpuMonitor:
             library = ctypes.CDLL(self._library)
             pynvml.nvmlLib = pynvml.nvmlLib or library
             pynvml.nvmlInit()
-        except (OSError, pynvml.NVMLError):
+        except OSError, pynvml.NVMLError:
             self.indices = {}
             return
         gpus = list(_list_gpus())

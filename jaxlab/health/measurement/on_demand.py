@@ -84,7 +84,7 @@ class OnDemandProfiler:
             if mtime != self._request_mtime:
                 self._request_mtime = mtime
                 self._pending = _parse_request(Path(self._request).read_text())
-        except (OSError, KeyError, TypeError, ValueError, OverflowError):
+        except OSError, KeyError, TypeError, ValueError, OverflowError:
             pass  # no request, or a malformed one
         request = self._pending
         if request is None or self._recorder.current < request["step"]:

@@ -32,7 +32,7 @@ def find_own_status_file() -> str | None:
 def _has_other_writer(path: str) -> bool:
     try:
         writer = read_status_file(path)
-    except (OSError, UserError):
+    except OSError, UserError:
         return False
     state, started = read_state(writer.pid)
     if writer.pid == os.getpid() or state in DEAD_STATES or started != writer.started:

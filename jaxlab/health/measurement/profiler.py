@@ -95,7 +95,7 @@ class CollectiveTimes(NamedTuple):
             number=np.arange(first, first + len(self.step)),
         )
 
-    def per_process(self) -> "CollectiveTimes":
+    def per_process(self) -> CollectiveTimes:
         """Keeps one device of each process: the one that waited least."""
         selected = [
             min(np.flatnonzero(self.processes == p), key=self.wait.sum(axis=0).item)

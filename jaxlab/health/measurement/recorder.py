@@ -129,7 +129,7 @@ class Recorder:
         # Timers must stop at exit; the heartbeat continues until the process is gone.
         atexit.register(self._stop_timers)
 
-    def __enter__(self) -> "Recorder":
+    def __enter__(self) -> Recorder:
         return self
 
     def __exit__(self, exc_type: type | None, *_: object) -> None:
@@ -338,7 +338,7 @@ class StepTimer:
         self._waiter.start()
         _get_listening_timers().add(self)
 
-    def attach(self) -> "StepTimer":
+    def attach(self) -> StepTimer:
         """Keeps the recorder in its first phase until a step is dispatched."""
         if self.recorder is not None:
             self.recorder._timers.add(self)

@@ -50,7 +50,7 @@ class Listener:
         )
         self._thread.start()
 
-    def __enter__(self) -> "Listener":
+    def __enter__(self) -> Listener:
         return self
 
     def __exit__(self, *_: object) -> None:

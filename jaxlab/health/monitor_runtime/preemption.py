@@ -13,7 +13,7 @@ from jaxlab.health.monitor_runtime._compat import get_job, has_preemption_servic
 from jaxlab.system import preemption
 
 
-def poll_sigterm(get_step: Callable[[], int]) -> Generator[bool, None, None]:
+def poll_sigterm(get_step: Callable[[], int]) -> Generator[bool]:
     """Yields whether to save, once a step. Handles SIGTERM until it is closed."""
     if has_preemption_service():  # JAX has the signal, and makes the ranks agree
         while not preemption.is_preempted(get_step()):

@@ -161,7 +161,7 @@ class Timeline(StepTimer):
         try:
             # Reading a device array would wait for it, so those steps are counted.
             number = None if isinstance(number, jax.Array) else int(number)
-        except (TypeError, ValueError, OverflowError):
+        except TypeError, ValueError, OverflowError:
             number = None
         step = self._step
         if step is None or step.calls or step.number != number:
@@ -405,7 +405,7 @@ def is_ready(x: Any) -> bool:
     """Returns False only for an array that is still being computed."""
     try:
         return not isinstance(x, jax.Array) or x.is_deleted() or x.is_ready()  # pyright: ignore
-    except (RuntimeError, AttributeError):  # donated just now, or no plain array
+    except RuntimeError, AttributeError:  # donated just now, or no plain array
         return True
 
 

@@ -101,7 +101,7 @@ class Investigating(NamedTuple):
 
     request: Request
     deadline: float
-    interrupted: "Stage"
+    interrupted: Stage
     seen: Observation
     """The decision's observation, with the replies so far."""
 

@@ -75,7 +75,7 @@ def decode_lease(data: bytes) -> Lease | None:
         fields = json.loads(data)
         known = {name: fields[name] for name in Lease._fields if name in fields}
         lease = Lease(**known)
-    except (ValueError, TypeError, KeyError, RecursionError):
+    except ValueError, TypeError, KeyError, RecursionError:
         return None
     well_typed = all(
         isinstance(value, (int, float) if kind is float else kind)
@@ -95,7 +95,7 @@ def decode_report(lease: bytes) -> dict[str, Any]:
     """Returns the statistics in an encoded lease; {} if it has none."""
     try:
         report = json.loads(lease)["report"]
-    except (ValueError, TypeError, KeyError, RecursionError):
+    except ValueError, TypeError, KeyError, RecursionError:
         return {}
     return report if isinstance(report, dict) else {}
 

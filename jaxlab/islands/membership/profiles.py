@@ -80,5 +80,5 @@ def decode_profile(lease: bytes) -> Profile | None:
             tuple(map(str, fields["may_differ"])),
             None if fields["offset"] is None else float(fields["offset"]),
         )
-    except (ValueError, TypeError, KeyError, OverflowError, RecursionError):
+    except ValueError, TypeError, KeyError, OverflowError, RecursionError:
         return None

@@ -109,7 +109,7 @@ def parse_lineage(text: str) -> dict[str, Any]:
         return {}
     try:
         record = json.loads(text)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         record = {}
     if clock.decode_progress(record) is None:
         raise ConfigError(

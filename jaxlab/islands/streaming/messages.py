@@ -104,7 +104,7 @@ def decode_message(data: bytes) -> Message | None:
     try:
         name, *values = msgpack.unpackb(data)
         kind = _TYPES[name]
-    except (ValueError, TypeError, KeyError, msgpack.UnpackException):
+    except ValueError, TypeError, KeyError, msgpack.UnpackException:
         return None
     if [type(value) for value in values] != list(kind.__annotations__.values()):
         return None

@@ -27,7 +27,7 @@ class Neighbors(NamedTuple):
     spare: tuple[str, ...] = ()
     """In a small group, the third neighbor, which bypasses a weak part of the ring."""
 
-    def to_ids(self, ids: Mapping[str, str]) -> "Neighbors":
+    def to_ids(self, ids: Mapping[str, str]) -> Neighbors:
         """Replaces the names by the IDs of the islands' current processes."""
         return Neighbors(*(tuple(ids[name] for name in names) for names in self))
 

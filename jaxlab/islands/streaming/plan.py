@@ -41,7 +41,7 @@ class Send(NamedTuple):
 class Plan:
     """The work between two steps."""
 
-    actions: list["actions.Action"] = field(default_factory=list)
+    actions: list[actions.Action] = field(default_factory=list)
     sends: list[Send] = field(default_factory=list)
     adopted_from: str = ""
     """The neighbor whose model the actions adopt, if any."""

@@ -127,7 +127,7 @@ def decode_standing(record: Mapping[str, Any], progress: Progress) -> Standing:
     try:
         work, is_healthy, norm, norm_at = record["standing"]
         numbers = norm, norm_at, *work.values()
-    except (KeyError, AttributeError, TypeError, ValueError):
+    except KeyError, AttributeError, TypeError, ValueError:
         return start_standing(progress)
     if not all(type(x) is float and 0 <= x < math.inf for x in numbers):
         return start_standing(progress)

@@ -47,7 +47,7 @@ def connect_peers(
     term: float = 10.0,
     profile: Profile | None = None,
     max_mbit: float = 0.0,
-) -> "NetworkPeers":
+) -> NetworkPeers:
     """Joins a group of islands and returns its peers; call `leave` when done.
 
     Args:

@@ -56,7 +56,7 @@ def is_checkpoint(folder: str | AnyPath) -> bool:
     path = find_config(folder)
     try:
         values = json.loads(path.read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     return isinstance(values, dict) and bool(
         {"architectures", "model_type"} & {*values}

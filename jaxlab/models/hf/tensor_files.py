@@ -66,7 +66,7 @@ class StoredTensor(NamedTuple):
         count = max(_BLOCK_ELEMENTS // math.prod(self.shape[1:]), 1)
         return [rows[i : i + count] for i in range(0, len(rows), count)]
 
-    def pad_with_mean(self, rows: int) -> "StoredTensor":
+    def pad_with_mean(self, rows: int) -> StoredTensor:
         """Extends a matrix to `rows` rows, with copies of its mean row."""
         blocks = self.split(range(self.shape[0]))
         total = sum(self.read(block).astype(np.float64).sum(0) for block in blocks)

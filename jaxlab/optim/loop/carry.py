@@ -72,7 +72,7 @@ def constrain_inputs(
             return x
         return jax.lax.with_sharding_constraint(x, make_sharding(mesh, spec))
 
-    return lambda *arrays: function(*map(constrain, arrays, specs))
+    return lambda *arrays: function(*map(constrain, arrays, specs, strict=True))
 
 
 def keep_shardings(

@@ -46,7 +46,7 @@ class Shortcut(NamedTuple):
             select = leaves.__getitem__
             leaves += list(map(_get_stacked, map(select, self.boxed)))
             types = list(map(_describe_array, map(select, self.ready)))
-        except (ValueError, AttributeError):  # another structure, or kind of leaf
+        except ValueError, AttributeError:  # another structure, or kind of leaf
             return None
         if types != self.ready_types:
             return None

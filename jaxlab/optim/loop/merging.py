@@ -1,7 +1,7 @@
 """Returns one model from the state of all replicas: their mean, or one of them."""
 
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -23,7 +23,6 @@ from jaxlab.system.logs import get_logger
 from jaxlab.system.replicas import unbox
 
 logger = get_logger(__name__)
-Tree = TypeVar("Tree")
 _UNCHECKED = frozenset({"replica_std", "expected_params", "recent", "estimates"})
 """Fields of the optimizers' states whose size says nothing about a replica's health."""
 _EQUAL_STEPS = 10
@@ -34,7 +33,7 @@ _AXIS_REMEDY = (
 )
 
 
-def merge_replicas(state: Tree) -> Tree:
+def merge_replicas[Tree](state: Tree) -> Tree:
     """Returns one model from the replicas' state, to evaluate, export or serve.
 
     Floating-point and complex arrays are averaged, BatchNorm statistics included. Of
@@ -64,7 +63,7 @@ def merge_replicas(state: Tree) -> Tree:
     return trees.merge_modules(merge_state(trees.split_modules(state)))
 
 
-def merge_state(tree: Tree) -> Tree:
+def merge_state[Tree](tree: Tree) -> Tree:
     """Does the work of `merge_replicas`, for a state whose NNX objects are split."""
     stacked = _find_stacked(tree)
     is_traced = any(isinstance(leaf.value, Tracer) for leaf in stacked.values())
@@ -74,7 +73,7 @@ def merge_state(tree: Tree) -> Tree:
     return _reduce(tree, stacked, _merge_arrays)
 
 
-def select_replica(state: Tree, index: int | np.integer) -> Tree:
+def select_replica[Tree](state: Tree, index: int | np.integer) -> Tree:
     """Returns the model of one replica; see `merge_replicas` for `state`.
 
     In a multi-process job, all processes must call this with the same index. The

@@ -1,7 +1,5 @@
 """Turns one model's training state into the stacked state of all replicas."""
 
-from typing import TypeVar
-
 import jax
 import jax.numpy as jnp
 from jax.sharding import Mesh
@@ -21,10 +19,8 @@ from jaxlab.optim.loop.layout import (
 )
 from jaxlab.optim.replicas import numbers_to_arrays
 
-Tree = TypeVar("Tree")
 
-
-def replicate_state(
+def replicate_state[Tree](
     state: Tree, replicas: int | Mesh, *, axis_name: str = "replica"
 ) -> Tree:
     """Returns a copy of the training state for each replica, on its devices.
@@ -54,7 +50,7 @@ def replicate_state(
     return trees.merge_modules(stack_state(trees.split_modules(state), layout))
 
 
-def stack_state(state: Tree, layout: Layout, derive_keys: bool = True) -> Tree:
+def stack_state[Tree](state: Tree, layout: Layout, derive_keys: bool = True) -> Tree:
     """Adds the replica axis to one model's state, whose NNX objects are split."""
     size, axis, mesh = layout
     tree = numbers_to_arrays(state)

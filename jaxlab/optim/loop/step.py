@@ -40,7 +40,7 @@ from jaxlab.optim.loop.layout import (
     put,
 )
 from jaxlab.optim.loop.merging import merge_state
-from jaxlab.optim.loop.state import Tree, stack_state
+from jaxlab.optim.loop.state import stack_state
 from jaxlab.optim.replicas import (
     check_drift_order,
     clear_unsent,
@@ -63,7 +63,7 @@ def replicate_step(
     state_args: Collection[int | str] | None = None,
     shared_args: Collection[int | str] = (),
     axis_name: str = "replica",
-) -> "ReplicatedStep":
+) -> ReplicatedStep:
     """Returns a compiled step that runs `step` on every replica, with its signature.
 
     `step` is written for one model, and its optimizer is `compressed_gossip`, `noloco`
@@ -221,7 +221,7 @@ class ReplicatedStep:
             run, inputs = self._prepare(args, kwargs)
             return run.lower(*inputs)
 
-    def replicate(self, state: Tree) -> Tree:
+    def replicate[Tree](self, state: Tree) -> Tree:
         """Returns one model's state as the step's results have it, with `Replicas`.
 
         Use it for the target of a checkpoint library, or the carry of a `lax.scan`. If
@@ -229,21 +229,19 @@ class ReplicatedStep:
         """
         return trees.merge_modules(self._replicate(trees.split_modules(state)))
 
-    def _replicate(self, tree: Tree) -> Tree:
+    def _replicate[Tree](self, tree: Tree) -> Tree:
         if any(trees.find_boxed(tree)):
             tree = clear_unsent(merge_state(tree), self.layout.size)
         return trees.box_stacked(stack_state(tree, self.layout))
 
-    def transform_program(self, transform: _Transform) -> "ReplicatedStep":
+    def transform_program(self, transform: _Transform) -> ReplicatedStep:
         """Returns this step with a transformation, such as `overlap`, inside its `jit`.
 
         That receives a function of arrays, which constrains them to their shardings.
         """
         return self._replace_transforms((*self._transforms, transform))
 
-    def _replace_transforms(
-        self, transforms: tuple[_Transform, ...]
-    ) -> "ReplicatedStep":
+    def _replace_transforms(self, transforms: tuple[_Transform, ...]) -> ReplicatedStep:
         step = copy.copy(self)
         step._transforms = transforms
         step._programs = {}

@@ -192,7 +192,7 @@ class Scope(NamedTuple):
 
     body: Computation
     loop: Instruction | None = None
-    outer: "Scope | None" = None
+    outer: Scope | None = None
 
 
 def trip_count(module: Module, loop: Instruction, scope: Scope) -> int | None:

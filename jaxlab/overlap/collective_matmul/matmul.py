@@ -172,7 +172,7 @@ def matmul_reduce_scatter(
     reason = _indivisible("rows of a block", rows // ring.size, ring.num_chunks)
     if ring.size == 1 or reason:
         _warn_skipped("matmul_reduce_scatter", reason)
-        y = permute.sum_arrays(map(ring.dot, xs, ws))
+        y = permute.sum_arrays(map(ring.dot, xs, ws, strict=True))
         tiling: dict[str, Any] = dict(scatter_dimension=ring.dim, tiled=True)
         y = lax.psum_scatter(y, axis_name, axis_index_groups=ring.groups, **tiling)
     else:
@@ -210,7 +210,7 @@ def matmul_all_reduce(
     reason = _indivisible("rows of x", rows, blocks, "devices x chunks")
     if ring.size == 1 or reason:
         _warn_skipped("matmul_all_reduce", reason)
-        y = permute.sum_arrays(map(ring.dot, xs, ws))
+        y = permute.sum_arrays(map(ring.dot, xs, ws, strict=True))
         y = lax.psum(y, axis_name, axis_index_groups=ring.groups)
     else:
         xs = cast_varying(xs, axis_name)

@@ -54,7 +54,7 @@ class Plan(NamedTuple):
         return self.axes[self.axis_index]
 
     @property
-    def dual(self) -> "Plan":
+    def dual(self) -> Plan:
         """The plan for the gradient of x, with the inner and column tiles swapped."""
         tiles = self.tiles and (self.tiles[0], self.tiles[2], self.tiles[1])
         return self._replace(tiles=tiles)

@@ -206,7 +206,7 @@ class _WeightGrads(NamedTuple):
             block, *rows = (jnp.concatenate(pair, ring.dim) for pair in halves)
         pairs = [(block, r) if self.left else (r, block) for r in rows]
         terms = [ring.weight_grad(x, y, dtype) for x, y in pairs]
-        return terms if acc is None else list(map(jnp.add, terms, acc))
+        return terms if acc is None else list(map(jnp.add, terms, acc, strict=True))
 
     def finish(self, acc):
         """Returns the gradients from the final accumulator."""
@@ -232,7 +232,7 @@ def _add_grad_part(ring: Ring, x, dys, sums, index: int):
 
     dtype = jnp.promote_types(jnp.result_type(x, *dys), jnp.float32)
     terms = [ring.weight_grad(take_part(x), take_part(dy), dtype) for dy in dys]
-    return terms if sums is None else list(map(jnp.add, terms, sums))
+    return terms if sums is None else list(map(jnp.add, terms, sums, strict=True))
 
 
 def _instantiate(cotangent):

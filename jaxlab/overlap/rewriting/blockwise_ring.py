@@ -47,7 +47,7 @@ class BlockFn(NamedTuple):
             for x, dim in zip(inputs, self.row_dims, strict=True)
         ]
 
-    def select_outputs(self, indices: Sequence[int]) -> "BlockFn":
+    def select_outputs(self, indices: Sequence[int]) -> BlockFn:
         """Returns the function with only these outputs."""
 
         def compute(*args: object) -> tuple[Any, ...]:

@@ -140,13 +140,15 @@ class Region:
                 return [LocalShard(y, plan.outs[0], unreduced, shards[0].producer)]
         current = [propagation.lookup(a, self.shardings) for a in eqn.invars]
         plan = propagation.partition_eqn(eqn, rule, current, target, self.sizes)
-        results = self._bind(eqn, list(map(self._read, eqn.invars, plan.ins)), plan)
+        results = self._bind(
+            eqn, list(map(self._read, eqn.invars, plan.ins, strict=False)), plan
+        )
         if plan.unreduced and rule.reduction == "psum":
             return [LocalShard(results[0], plan.outs[0], plan.unreduced, eqn)]
         if plan.unreduced:
             collective = getattr(lax, rule.reduction)
             results[0] = collective(results[0], as_axis_name(plan.unreduced))
-        return list(map(LocalShard, results, plan.outs))
+        return list(map(LocalShard, results, plan.outs, strict=False))
 
     def _deferred_axes(self, eqn: JaxprEqn) -> tuple[str, ...]:
         """Returns the mesh axes over which a psum can be postponed until after `eqn`.

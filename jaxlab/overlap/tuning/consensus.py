@@ -9,11 +9,9 @@ import itertools
 import threading
 import time
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from jaxlab.system import coordination
-
-T = TypeVar("T")
 
 POLL_INTERVAL_S = 1.0
 GRACE_S = 60.0
@@ -36,7 +34,7 @@ def all_gather(value: Any) -> list[Any]:
     return coordination.all_gather(_next_key(), value, _BARRIER_TIMEOUT_MS)
 
 
-def run_on_hosts(action: Callable[[], T]) -> T:
+def run_on_hosts[T](action: Callable[[], T]) -> T:
     """Returns `action()`, which uses no collective, unless it fails on any process.
 
     Raises:
@@ -51,7 +49,7 @@ def run_on_hosts(action: Callable[[], T]) -> T:
     return result
 
 
-def run_on_devices(action: Callable[[], T]) -> T:
+def run_on_devices[T](action: Callable[[], T]) -> T:
     """Like `run_on_hosts`, for an action that may block in a collective.
 
     A collective cannot be interrupted, so the action runs in a thread. It therefore

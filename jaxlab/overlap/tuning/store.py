@@ -101,7 +101,7 @@ def load(setup: dict[str, str], names: Collection[str]) -> Tuning | None:
         if tuning.setup != setup or tuning.winner not in list(names):
             raise ValueError("it is for another program")
         local = to_json(tuning)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         pass
     except (OSError, RecursionError, ValueError) as error:
         logger.warning(f"ignoring the tuning result {path}: {error}; tune again")

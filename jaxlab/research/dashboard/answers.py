@@ -53,7 +53,7 @@ def summarize_plans(ws: Workspace, events: Sequence[Event]) -> list[PlanSummary]
     omitted = in_loop | descriptions.find_denied_plans(events)
     try:
         return _summarize_at(ws, changes[-1], omitted) if changes else []
-    except (ToolError, KeyError, ValueError):  # `verify` names the corrupt file
+    except ToolError, KeyError, ValueError:  # `verify` names the corrupt file
         return []
 
 

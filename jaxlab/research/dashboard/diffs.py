@@ -36,7 +36,7 @@ def describe_diff(ws: Workspace, attempt: Attempt, parent: Attempt) -> dict[str,
     notes = []
     try:
         diff = _compare_patches(ws, old, new) if old else new
-    except (ToolError, OSError):  # the study has no copy of the original files
+    except ToolError, OSError:  # the study has no copy of the original files
         diff = new
         notes.append(f"This is the diff against the baseline, not try {parent.n}.")
     text = os.fsencode(diff).decode(errors="replace")

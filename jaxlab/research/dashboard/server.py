@@ -77,7 +77,7 @@ def make_app(workspace: str, token: str) -> "Starlette":
         try:
             attempts = await asyncio.to_thread(list_attempts, ws)
             attempt = attempts[request.path_params["n"]]
-        except (JournalError, IndexError):
+        except JournalError, IndexError:
             return Response("there is no such try", 404)
         parent = attempts[attempt.parent or 0]
         body = await asyncio.to_thread(diffs.describe_diff, ws, attempt, parent)
@@ -88,7 +88,7 @@ def make_app(workspace: str, token: str) -> "Starlette":
         try:
             events = await asyncio.to_thread(read_journal, root / "journal.jsonl")
             text = timeline.read_entry(ws, events, request.path_params["i"])
-        except (JournalError, IndexError):
+        except JournalError, IndexError:
             return Response("there is no such entry", 404)
         return Response(text.encode(errors="replace"), media_type="text/plain")
 
@@ -112,7 +112,7 @@ def make_app(workspace: str, token: str) -> "Starlette":
             all_text = all(isinstance(t, str) for t in texts)
             if command not in get_args(interventions.Command) or not all_text:
                 raise ValueError
-        except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
+        except ValueError, KeyError, TypeError, AttributeError, RecursionError:
             return Response("expected command, text and target", 400)
         try:
             if study.status(root)["led_by"] == "verbs":

@@ -178,7 +178,7 @@ def _probe(python: Path, folder: Path, mtime_ns: int) -> Python:
             timeout=_PROBE_TIMEOUT_S,
         )
         return Python(python, *json.loads(output.splitlines()[-1]))
-    except (OSError, subprocess.SubprocessError, ValueError, IndexError):
+    except OSError, subprocess.SubprocessError, ValueError, IndexError:
         return Python(python)  # if the program needs it, its run reports the error
 
 

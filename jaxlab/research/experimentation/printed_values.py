@@ -60,13 +60,13 @@ def split_object(line: str) -> tuple[dict[str, Any], str]:
     rest = f"{line[:start]} {{}} {line[end:]}"
     try:
         return json.loads(source), rest
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         pass
     try:
         with warnings.catch_warnings(action="ignore"):  # of invalid escape sequences
             node = ast.parse(source, mode="eval").body
         return (_convert_dict(node), rest) if isinstance(node, ast.Dict) else ({}, line)
-    except (SyntaxError, ValueError, RecursionError, MemoryError):
+    except SyntaxError, ValueError, RecursionError, MemoryError:
         return {}, line
 
 

@@ -103,7 +103,7 @@ def is_program_file(path: Path) -> bool:
     """Returns whether a TOML file describes a program (has a `command`)."""
     try:
         return "command" in _read_table(path)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

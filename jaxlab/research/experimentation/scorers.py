@@ -64,7 +64,7 @@ def _iter_data_in_script(folder: Path, script: str) -> Iterator[str]:
     """Yields the data files whose paths are strings in a script."""
     try:
         module = ast.parse((folder / script).read_bytes())
-    except (OSError, SyntaxError, ValueError):  # the baseline will fail
+    except OSError, SyntaxError, ValueError:  # the baseline will fail
         return
     for node in ast.walk(module):
         if not isinstance(node, ast.Constant) or not isinstance(node.value, str):

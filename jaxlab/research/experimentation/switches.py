@@ -31,7 +31,7 @@ def _iter_calls(file: Path, names: Collection[str]) -> Iterator[ast.Call]:
         if not any(name.encode() in source for name in names):
             return
         module = ast.parse(source)
-    except (OSError, SyntaxError, ValueError):  # a run that needs the file will fail
+    except OSError, SyntaxError, ValueError:  # a run that needs the file will fail
         return
     yield from (node for node in ast.walk(module) if isinstance(node, ast.Call))
 

@@ -366,7 +366,7 @@ def _comparison_arms(
     ):
         common = common | per_arm[-1]  # trailing settings apply to all
         per_arm[-1] = {}
-    if max(map(len, map(_arm_name, configs, per_arm))) > MAX_NAME_LENGTH:
+    if max(map(len, map(_arm_name, configs, per_arm, strict=True))) > MAX_NAME_LENGTH:
         same = {k for k, v in per_arm[0].items() if all(s.get(k) == v for s in per_arm)}
         common |= {k: per_arm[0][k] for k in same}
         per_arm = [{k: v for k, v in s.items() if k not in same} for s in per_arm]

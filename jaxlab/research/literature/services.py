@@ -190,7 +190,7 @@ class Client:
     def _parse(self, body: bytes) -> list[Work]:
         try:
             return self.service.parse(body)
-        except (ValueError, SyntaxError, LookupError, TypeError, AttributeError):
+        except ValueError, SyntaxError, LookupError, TypeError, AttributeError:
             raise SearchError("its response is no list of papers") from None
 
     def _fetch(self, url: str, poll: Callable[[], object]) -> list[Work]:

@@ -234,7 +234,7 @@ class Backend:
             client = client.with_options(max_retries=0, timeout=LISTING_TIMEOUT_S)
             try:
                 return self._runner.run(client.get("/models", cast_to=object))
-            except (openai.OpenAIError, ValueError, RecursionError):
+            except openai.OpenAIError, ValueError, RecursionError:
                 return None  # the route is optional; a turn reports a server's failure
 
     def restore_fallbacks(self, history: Sequence[Event]) -> None:
@@ -367,7 +367,7 @@ class Backend:
             )
             server_compat.check_argument_depth(response)
             return response
-        except (Stopped, ModelFailure):
+        except Stopped, ModelFailure:
             raise
         except exceptions.ModelHTTPError as error:
             raise self._handle_http_error(error, sent) from None

@@ -304,7 +304,7 @@ class Driver:
         except Interrupted:
             self._terminate_runs()
             record("interrupted", "a person interrupted this")
-        except (Stopped, JournalError, NeedsHuman, client.ReplayMiss):
+        except Stopped, JournalError, NeedsHuman, client.ReplayMiss:
             raise
         except Exception as error:  # a bug in a tool fails the call, not the study
             trace = "".join(traceback.format_exception(error)[-_MAX_TRACEBACK_ENTRIES:])

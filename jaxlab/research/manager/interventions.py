@@ -57,7 +57,7 @@ def send_message(
     name = f"{time.time_ns():020d}-{secrets.token_hex(4)}"
     try:
         sender = getpass.getuser()
-    except (KeyError, OSError):
+    except KeyError, OSError:
         sender = str(os.getuid())
     message = Message(name, command, text, target, sender)
     try:
@@ -287,7 +287,7 @@ def _read_message(ws: Workspace, name: str) -> Message | None:
             return None
         row = ws.read_json(path)
         message = Message(**row)
-    except (ToolError, TypeError, OSError, ValueError, RecursionError):
+    except ToolError, TypeError, OSError, ValueError, RecursionError:
         return None
     texts = (message.id, message.text, message.target, message.sender)
     is_valid = (

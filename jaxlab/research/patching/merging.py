@@ -27,17 +27,17 @@ class Edit(NamedTuple):
         """Returns the files that the edit changes."""
         return list(compare_entries(self.before, self.after))
 
-    def reverse(self) -> "Edit":
+    def reverse(self) -> Edit:
         """Returns the edit that undoes this one."""
         return Edit(self.after, self.before)
 
-    def select(self, names: Iterable[str]) -> "Edit":
+    def select(self, names: Iterable[str]) -> Edit:
         """Returns the part of the edit that is in the files `names`."""
         names = sorted(self.before.keys() & set(names))
         before = {name: self.before[name] for name in names}
         return Edit(before, {name: self.after[name] for name in names})
 
-    def split(self) -> list["Edit"]:
+    def split(self) -> list[Edit]:
         """Returns one edit for each changed file."""
         return [self.select([name]) for name in self.list_files()]
 

@@ -51,7 +51,7 @@ def _count_tampering(
     path = root / name
     try:
         module = ast.parse(path.read_bytes())
-    except (OSError, SyntaxError, ValueError):  # absent, or its run will fail
+    except OSError, SyntaxError, ValueError:  # absent, or its run will fail
         return collections.Counter()
     folders = [root, root / "src", path.parent]
     editable_names = {

@@ -73,7 +73,7 @@ class GroupedSample:
     roundoff_s: np.ndarray
     """Differences below this are no evidence."""
 
-    def take(self, seeds: int) -> "GroupedSample":
+    def take(self, seeds: int) -> GroupedSample:
         """Returns the first `seeds` seeds, without those that have a failed run."""
         kept = np.flatnonzero(np.isfinite(self.difference_s[:seeds]))
         fields = dataclasses.fields(self)

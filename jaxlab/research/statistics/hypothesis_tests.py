@@ -292,7 +292,7 @@ class Sample(Protocol):
         """The mean difference; NaN without any seed."""
         ...
 
-    def take(self, seeds: int) -> "Sample":
+    def take(self, seeds: int) -> Sample:
         """Returns the first `seeds` seeds, without those that have a failed run."""
         ...
 
@@ -325,7 +325,7 @@ class _Pairs:
     def mean(self) -> float:
         return float(self.d.mean()) if self.n else math.nan
 
-    def take(self, seeds: int) -> "_Pairs":
+    def take(self, seeds: int) -> _Pairs:
         d = self.d[:seeds]
         is_valid = ~np.isnan(d if d.ndim == 1 else d.sum(axis=1))
         return _Pairs(d[is_valid], self.test, self.rules)
@@ -466,7 +466,7 @@ class _HolmTest(NamedTuple):
 def _apply_holm(ps: Mapping[str, float], level: float) -> dict[str, _HolmTest]:
     """Runs Holm's procedure on named p-values, at the family-wise `level`."""
     values = list(ps.values())
-    tests = map(_HolmTest, holm(values), holm_levels(values, level))
+    tests = map(_HolmTest, holm(values), holm_levels(values, level), strict=True)
     return dict(zip(ps, tests, strict=True))
 
 

@@ -146,7 +146,7 @@ class Workspace:
             with self._open_parent(relative) as (folder, name):
                 mode = os.stat(name, dir_fd=folder, follow_symlinks=False).st_mode
                 return stat.S_ISREG(mode)
-        except (ToolError, OSError):
+        except ToolError, OSError:
             return False
 
     def write_bytes(self, relative: str, body: bytes) -> Ref:

@@ -83,5 +83,5 @@ def _subset_fonts(chars: str) -> Iterator[bytes]:
                 font.save(out)
                 wanted -= covered
                 yield out.getvalue()
-        except (OSError, ttLib.TTLibError):
+        except OSError, ttLib.TTLibError:
             continue  # removed since matplotlib listed it, or corrupt

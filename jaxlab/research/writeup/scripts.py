@@ -154,7 +154,7 @@ def _parse_values(name: str, lines: list[str]) -> Values:
     starts = [i for i, line in enumerate(lines) if line.startswith("{")] or [0]
     try:
         values = dict(json.loads("\n".join(lines[starts[-1] :])).items())
-    except (ValueError, AttributeError, RecursionError):
+    except ValueError, AttributeError, RecursionError:
         values = {}
     scalars = all(isinstance(v, str | int | float) for v in values.values())
     if not values or not scalars or not all(map(_NAME.fullmatch, values)):

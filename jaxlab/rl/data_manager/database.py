@@ -83,7 +83,7 @@ class Database:
         )
 
     @contextlib.contextmanager
-    def transaction(self) -> Iterator["Transaction"]:
+    def transaction(self) -> Iterator[Transaction]:
         """Runs a block atomically; a nested call joins the outer transaction.
 
         Raises `DiskFullError`, or `ServerUnavailableError` (see `retry`).
@@ -154,7 +154,7 @@ class Database:
         """Closes the connection."""
         self._connection.close()
 
-    def _begin(self) -> "Transaction":
+    def _begin(self) -> Transaction:
         begin = "BEGIN IMMEDIATE"
         if self.is_postgres:
             if self._connection.closed:
@@ -200,7 +200,7 @@ class Database:
         return self.retry(check_status)
 
 
-def with_retry(function: Callable[P, T]) -> Callable[P, T]:
+def with_retry[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Decorates a function to run under `Database.retry` of `args[0].database`."""
 
     @functools.wraps(function)

@@ -84,7 +84,7 @@ class Store:
         """Closes the connection."""
         self.database.close()
 
-    def __enter__(self) -> "Store":
+    def __enter__(self) -> Store:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -431,5 +431,5 @@ def read_trajectories(path: Path) -> list[Trajectory] | None:
     """Reads a file of trajectories; returns None if it is missing or corrupt."""
     try:
         return [decode(blob) for blob in messages.unpack(path.read_bytes())]
-    except (FileNotFoundError, ValueError, TypeError):
+    except FileNotFoundError, ValueError, TypeError:
         return None

@@ -149,7 +149,7 @@ def _parse_index(action: Mapping[str, Any], name: str, size: int) -> int:
         index = int(value)
         if index != value or not 0 <= index < size:
             raise ValueError
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         raise ValueError(
             f"action has {name} {value!r}; expected an integer from 0 to {size - 1}"
         ) from None
@@ -164,7 +164,7 @@ def _parse_point(
         x, y = (float(v) for v in value)
         if x != x or y != y:
             raise ValueError
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise ValueError(
             f"action has {name} {value!r}; expected two numbers from 0 to 1"
         ) from None

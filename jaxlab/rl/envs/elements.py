@@ -101,7 +101,7 @@ def decode_page(text: str) -> Page | None:
             elements=parse_elements(page.elements),
             history=tuple(PastAction(*entry) for entry in page.history),
         )
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return None
 
 

@@ -172,7 +172,7 @@ class Ask:
 class Series:
     """Performs the gestures of one response in order, as one environment step."""
 
-    gestures: tuple["Gesture", ...]
+    gestures: tuple[Gesture, ...]
     """Only the last may end the episode, and none is a `Series`."""
 
 

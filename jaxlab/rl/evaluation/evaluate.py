@@ -263,7 +263,7 @@ def build_actor(policy: Policy, params: Any) -> Actor:
         def __init__(self) -> None:
             self.history: list[tuple[Any, Any]] = []
 
-        def begin(self) -> "Greedy":
+        def begin(self) -> Greedy:
             return Greedy()
 
         def act(self, observation: dict[str, Any]) -> Any:
@@ -534,7 +534,7 @@ def _as_crash() -> Iterator[None]:
     """Turns an environment's exception into `Crash`, unless the user must fix it."""
     try:
         yield
-    except (Crash, UserError):
+    except Crash, UserError:
         raise
     except Exception as error:
         raise Crash(f"{type(error).__name__}: {error}") from error

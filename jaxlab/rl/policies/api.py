@@ -31,7 +31,7 @@ ImageInput = np.ndarray | ObservationHistory
 
 
 def build_image_input(
-    policy: "Policy", image: np.ndarray, history: Sequence[tuple[Any, Any]]
+    policy: Policy, image: np.ndarray, history: Sequence[tuple[Any, Any]]
 ) -> ImageInput:
     """Returns one step's unbatched input: the image, or an `ObservationHistory`.
 

@@ -39,5 +39,5 @@ def pin_hub_models(run: Any) -> Any:
 def _read_recorded(out: Path, section: str, field: str) -> str:
     try:
         return str(json.loads((out / "config.json").read_bytes())[section][field])
-    except (OSError, ValueError, LookupError, TypeError):
+    except OSError, ValueError, LookupError, TypeError:
         return ""

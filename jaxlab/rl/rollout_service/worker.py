@@ -230,7 +230,12 @@ class PolicyServer:
             sampled = self._act(params, stack_image_inputs(images), instructions, ids)
         else:
             states = list(
-                map(partial(self._prefill_once, params), images, instructions)
+                map(
+                    partial(self._prefill_once, params),
+                    images,
+                    instructions,
+                    strict=False,
+                )
             )
             sampled = self._decode(params, states, ids)
         tokens, logp, entropy = map(np.asarray, sampled)

@@ -94,11 +94,11 @@ def read_provenance(out: str) -> Provenance | None:
             base = Input(settings["init"]["path"] or "")
             options = settings["data"]
             return Provenance(base, Input(options["corpus"]), "overlong" not in options)
-    except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
+    except FileNotFoundError, NotADirectoryError, IsADirectoryError:
         return None
     except OSError as error:  # an outage does not show that the run is new
         raise UserError(f"cannot read the run folder {out}: {error}") from error
-    except (ValueError, KeyError, TypeError, AttributeError):
+    except ValueError, KeyError, TypeError, AttributeError:
         return None
     return _read_record(folder / INPUTS_FILE)
 

@@ -37,7 +37,7 @@ def manual_mlp(*arrays):
 
 
 def automatic_mlp(*arrays):
-    x, up, down = map(lax.with_sharding_constraint, arrays, SPECS)
+    x, up, down = map(lax.with_sharding_constraint, arrays, SPECS, strict=True)
     hidden = jnp.tanh(lax.with_sharding_constraint(x, P()) @ up)
     return lax.with_sharding_constraint(hidden @ down, P("t"))
 
@@ -150,7 +150,7 @@ def test_gradient_sends_no_more_bytes_than_xlas(mlp):
     def run(f):
         grad = jax.grad(lambda *a: jnp.sum(f(*a) ** 2), (0, 1, 2))
         with jax.set_mesh(make_mesh(2)):
-            placed = list(map(jax.device_put, args, SPECS))
+            placed = list(map(jax.device_put, args, SPECS, strict=True))
             compiled = jax.jit(grad).lower(*placed).compile()
             return compiled(*placed), schedule_report(compiled)
 

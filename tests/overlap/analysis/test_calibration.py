@@ -56,7 +56,6 @@ def test_stated_error_is_that_on_held_out_timings():
 
 
 @pytest.mark.slow
-@pytest.mark.oldest_python
 @pytest.mark.skipif(
     jax.__version_info__ > (0, 10, 2), reason="the fits are to jax 0.10.2's tables"
 )

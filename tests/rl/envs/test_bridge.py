@@ -95,7 +95,7 @@ def test_episodes_equal_those_in_this_process():
 
 
 @pytest.mark.slow
-@pytest.mark.oldest_python
+@pytest.mark.requires("python3.11")
 def test_old_gymnasium_gives_the_same_episodes(monkeypatch):
     folder = str(Path(install_python(*OLD_GYMNASIUM)).parents[1])
     monkeypatch.setenv("PYTHONPATH", sysconfig.get_path("purelib"))  # as on Ray
@@ -130,7 +130,7 @@ def test_environment_without_a_seed_runs_and_is_reported(capfd):
 
 
 @pytest.mark.campaign
-@pytest.mark.oldest_python
+@pytest.mark.requires("python3.11")
 @pytest.mark.parametrize("version", ["0.17.3", "0.23.1", "0.25.2", "0.26.2"])
 def test_real_gym_is_seeded_and_truncated(version):
     python = install_python(f"gym=={version}", "numpy==1.23.5", "pygame")
@@ -215,7 +215,7 @@ def test_environment_has_time_to_close_after_its_owner_is_killed(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.oldest_python
+@pytest.mark.requires("python3.11")
 def test_training_replaces_an_environment_that_exits(tmp_path):
     envs = configure_machines(tmp_path, "exit", once=True)
     envs = replace(envs, python=install_python(*OLD_GYMNASIUM))

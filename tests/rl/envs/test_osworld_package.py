@@ -15,7 +15,7 @@ from tests.support.waiting import PATIENCE_S
 
 pytestmark = [
     pytest.mark.campaign,
-    pytest.mark.oldest_python,
+    pytest.mark.requires("python3.11"),
     pytest.mark.requires("Xvfb", "l3afpad"),
 ]
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from tests.support import ROOT
 
 OLD_GYMNASIUM = ("gymnasium==0.28.1", "numpy==1.26.4")
-"""The versions that OSWorld needs; they have no build for Python 3.13."""
+"""The versions that OSWorld needs; they have no build for our Python."""
 
 
 def _install(python, requirements):
@@ -27,8 +27,9 @@ def _install(python, requirements):
 
 
 def install_python(*requirements):
-    """Returns the interpreter of a virtual environment, which is cached."""
-    base = os.path.realpath(sys.executable)
+    """Returns the interpreter of a cached virtual environment of Python 3.11."""
+    code = "import sys; print(sys.executable)"  # the name may be a shim
+    base = subprocess.check_output(["python3.11", "-c", code], text=True).strip()
     digest = hashlib.sha256(repr((base, requirements)).encode()).hexdigest()
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
     folder = cache / "jaxlab-tests" / f"python-{digest[:16]}"

@@ -209,7 +209,7 @@ def _update_losses(
         return state, []
     clock = state.clock + np.nancumsum(times.seconds)
     new = Losses(times.loss[at], state.count + at, times.steps[at], clock[at])
-    losses = Losses(*map(np.append, state.losses, new))
+    losses = Losses(*map(np.append, state.losses, new, strict=True))
     seen = len(state.losses.values)
     initial = state.initial_loss if seen else float(min(new.values[0], MAX_LOSS))
     kept = Losses(*(x[-MEMORY - 8 :] for x in losses))

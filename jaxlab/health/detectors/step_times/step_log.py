@@ -75,7 +75,7 @@ def read_times(folder: str | AnyPath) -> StepTimes:
                         f"format {FORMAT}; upgrade jaxlab"
                     )
                 parts.append(_decode_times(record))
-            except (ValueError, KeyError, TypeError, RecursionError):
+            except ValueError, KeyError, TypeError, RecursionError:
                 continue
     if not parts:
         raise UserError(f"{folder} has no recorded steps in {FILE_PATTERN}")

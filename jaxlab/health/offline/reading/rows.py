@@ -68,18 +68,18 @@ class Rows:
     def __len__(self) -> int:
         return len(self.line)
 
-    def map_columns(self, function: Callable[[np.ndarray], np.ndarray]) -> "Rows":
+    def map_columns(self, function: Callable[[np.ndarray], np.ndarray]) -> Rows:
         """Returns the rows with a function applied to each column."""
         arrays = {k: x for k, x in vars(self).items() if isinstance(x, np.ndarray)}
         columns = {name: function(x_r) for name, x_r in arrays.items()}
         own = {rank: function(x_r) for rank, x_r in self.own.items()}
         return dataclasses.replace(self, own=own, **columns)
 
-    def select(self, mask_r: np.ndarray) -> "Rows":
+    def select(self, mask_r: np.ndarray) -> Rows:
         """Returns the rows that a mask marks."""
         return self if mask_r.all() else self.map_columns(lambda x_r: x_r[mask_r])
 
-    def drop(self, mask_r: np.ndarray, reason: str, ledger: Ledger) -> "Rows":
+    def drop(self, mask_r: np.ndarray, reason: str, ledger: Ledger) -> Rows:
         """Returns the rows that a mask does not mark; the others count as skipped."""
         if mask_r.any():
             ledger.skip(reason, int(self.line[mask_r.argmax()]), int(mask_r.sum()))

@@ -7,7 +7,7 @@ hundreds of ranks and the report stays short.
 import re
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from pathlib import PurePath
-from typing import Any, NamedTuple, TypedDict, TypeVar
+from typing import Any, NamedTuple, TypedDict
 
 from jaxlab.health.detectors.step_times.sentences import format_ranks
 from jaxlab.health.supervisor.diagnostics.log_errors import LogTail
@@ -40,8 +40,6 @@ _PDB_PAUSES = {
 """The library functions in which pdb, and debuggers built on bdb, hold a program."""
 _PYDEVD_PAUSES = ("do_wait_suspend", "wait_for_ready_to_run", "_wait_for_attach")
 """The functions in which pydevd holds a program; VS Code and PyCharm each bundle it."""
-
-T = TypeVar("T")
 
 
 class RankDiagnostics(NamedTuple):
@@ -200,7 +198,9 @@ def _is_debugger_pause(frame: Frame) -> bool:
     return (_library_path(frame), frame.function) in _PDB_PAUSES
 
 
-def group_ranks(rows: Mapping[int, T], key: Callable[[T], Hashable]) -> list[list[int]]:
+def group_ranks[T](
+    rows: Mapping[int, T], key: Callable[[T], Hashable]
+) -> list[list[int]]:
     """Groups ranks by a key, with the smallest (most suspicious) groups first."""
     groups: dict[Hashable, list[int]] = {}
     for rank, row in sorted(rows.items()):

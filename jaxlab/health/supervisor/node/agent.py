@@ -126,7 +126,7 @@ class Worker:
     """The bytes that it is known to have written to files."""
     signaled: set[int] = field(default_factory=set)
     """The processes that have been asked to stop."""
-    start_cold: Callable[[str], "Worker"] | None = None
+    start_cold: Callable[[str], Worker] | None = None
     """Starts its replacement, given the reason; only a former standby has this."""
 
     def read_marker(self, suffix: str) -> list[float]:
@@ -368,7 +368,7 @@ def run_agent(
 
 
 def _receive(
-    channel: Channel, pool: "_WorkerPool", has_unread_output: bool
+    channel: Channel, pool: _WorkerPool, has_unread_output: bool
 ) -> list[Message]:
     """Waits for messages, but only until a worker exits, or a poll or reply is due."""
     workers = pool.workers
@@ -403,7 +403,7 @@ class _WorkerPool:
         put = self.replies.put
         self.checker = SlotChecker(env, slots, lambda reply: put(("tested", reply)))
 
-    def __enter__(self) -> "_WorkerPool":
+    def __enter__(self) -> _WorkerPool:
         return self
 
     def __exit__(self, *_: object) -> None:

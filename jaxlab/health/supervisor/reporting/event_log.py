@@ -54,7 +54,7 @@ class Downtime(NamedTuple):
     reinit: float = 0.0
     """From then until the first step of the new processes."""
 
-    def plus(self, other: "Downtime") -> "Downtime":
+    def plus(self, other: Downtime) -> Downtime:
         """Returns the field-wise sum."""
         return Downtime(*(a + b for a, b in zip(self, other, strict=True)))
 
@@ -69,7 +69,7 @@ class Goodput(NamedTuple):
     """The highest completed step."""
     downtime: Downtime = Downtime()
 
-    def add_steps(self, window: Window) -> "Goodput":
+    def add_steps(self, window: Window) -> Goodput:
         """Adds the steps of a window; repeated steps count as lost work."""
         if window.number is None or not len(window.number):
             return self

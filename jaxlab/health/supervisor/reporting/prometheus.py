@@ -129,7 +129,7 @@ class _Collector:
         now = self._wall_clock()
         try:
             return build_metrics(_read_status(self._status), diagnoses, now)
-        except (KeyError, TypeError, ValueError):  # written by another jaxlab version
+        except KeyError, TypeError, ValueError:  # written by another jaxlab version
             return build_metrics(None, diagnoses, now)
 
 

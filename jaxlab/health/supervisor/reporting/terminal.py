@@ -65,7 +65,7 @@ def _write(text: str) -> None:
     """Writes to stdout unbuffered: a held buffer lock would block the exit."""
     try:
         fd = sys.stdout.fileno()
-    except (OSError, ValueError):  # not a real file, for example under pytest
+    except OSError, ValueError:  # not a real file, for example under pytest
         sys.stdout.write(text)
         sys.stdout.flush()
         return

@@ -123,7 +123,7 @@ class Names(NamedTuple):
     """Every logged metric and its last word, except metrics that describe a setting."""
 
     @classmethod
-    def from_ledger(cls, ledger: Facts) -> "Names":
+    def from_ledger(cls, ledger: Facts) -> Names:
         """Collects the names from a study's facts."""
         arms = frozenset(
             f["selector"]["arm"] for f in ledger.values() if f["op"] == "arm"

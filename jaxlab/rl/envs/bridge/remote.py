@@ -80,7 +80,7 @@ class Remote:
             protocol.receive(self._connection)
         except TimeoutError:
             raise self._make_timeout_error() from None
-        except (EOFError, OSError):
+        except EOFError, OSError:
             raise ConfigError(
                 f"envs.python {self._python} exited at its start; it must be Python "
                 "3.8 or newer, with NumPy and the environment installed"

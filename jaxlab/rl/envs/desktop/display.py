@@ -148,7 +148,7 @@ class Display:
         pixels = np.memmap(file, np.uint8, "r", start, shape)
         return pixels[:, : self.width, 2::-1]
 
-    def __enter__(self) -> "Display":
+    def __enter__(self) -> Display:
         return self
 
     def __exit__(self, *_: object) -> None:

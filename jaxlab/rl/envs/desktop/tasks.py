@@ -57,7 +57,7 @@ def _read_text(path: Path) -> str:
             is_gzip = file.read(2) == b"\x1f\x8b"
         with (gzip.open if is_gzip else open)(path, "rb") as file:
             return file.read(_MAX_FILE_BYTES).decode(errors="replace")
-    except (OSError, EOFError):  # partly written, or deleted
+    except OSError, EOFError:  # partly written, or deleted
         return ""
 
 

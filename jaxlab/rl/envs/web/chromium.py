@@ -76,7 +76,7 @@ def parse_origin(url: str) -> str:
         default_port = {"http": 80, "https": 443}[parts.scheme]
         host = (parts.hostname or "").encode("idna").decode()
         port = parts.port
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         return ""
     if not re.fullmatch(r"[\w:][\w.:-]*", host):  # flags give * , and ; a meaning
         return ""

@@ -150,7 +150,7 @@ class Connection(abc.ABC):
                     break
         except OSError:
             pass  # the browser has exited
-        except (ValueError, KeyError):
+        except ValueError, KeyError:
             reason = "the browser sent a malformed message"
         finally:
             self._mark_dead(reason)

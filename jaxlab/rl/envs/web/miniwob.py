@@ -419,7 +419,7 @@ class MiniWoBEnv(PageEnv):
                 done, raw = self._send_input(action)
             if done is True:
                 self.raw_reward = min(max(float(raw), -1.0), 1.0)
-        except (ValueError, TypeError):  # the tab has navigated away from the task
+        except ValueError, TypeError:  # the tab has navigated away from the task
             self._loaded_task = ""
             done = True
         return done is True

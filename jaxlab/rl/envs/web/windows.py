@@ -174,7 +174,7 @@ class Windows:
         """Ends a block early if the page navigates or prompts, or a pop-up closes."""
         try:
             yield
-        except (ValueError, PromptOpen):
+        except ValueError, PromptOpen:
             pass
         except Crash:
             if tab is self.tab or not self.is_usable:

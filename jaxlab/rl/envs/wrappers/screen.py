@@ -444,7 +444,7 @@ def _find_method(env: gymnasium.Env, names: Sequence[str]) -> Callable[[], Any] 
         if callable(method):
             try:
                 inspect.signature(method).bind()
-            except (TypeError, ValueError):
+            except TypeError, ValueError:
                 continue
             return method
     return None

@@ -87,7 +87,7 @@ def name_elements(page: Page) -> list[str]:
 def format_prompt(page: Page, decline: bool = False) -> str:
     """Returns the instruction, the elements, the page's text and the recent actions."""
     names = name_elements(page)
-    lines = list(map(_format_element, page.elements, names))
+    lines = list(map(_format_element, page.elements, names, strict=False))
     listed_words = set(" ".join(lines).casefold().split())
     if not listed_words.issuperset(page.text.casefold().split()):
         lines.append(f"Text: {page.text}")

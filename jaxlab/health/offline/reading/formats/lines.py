@@ -50,5 +50,5 @@ class TextFile:
                 with parsing.open_text(file, errors="replace") as text:
                     while line := text.readline(MAX_LINE_BYTES + 1):
                         yield line
-            except (gzip.BadGzipFile, EOFError, zlib.error):
+            except gzip.BadGzipFile, EOFError, zlib.error:
                 raise UserError(f"{self.path} is a corrupt gzip file") from None

@@ -63,5 +63,5 @@ def _parse_profile(file: AnyPath) -> Any:
     content = file.read_bytes()
     try:
         return jax.profiler.ProfileData.from_serialized_xspace(content)
-    except (RuntimeError, ValueError):
+    except RuntimeError, ValueError:
         raise UserError(f"{file} is no XLA profile, or is truncated") from None
