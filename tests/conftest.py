@@ -43,10 +43,9 @@ if not os.environ.get("JAXLAB_TEST_DEVICE"):  # see support/device.py
     jax.config.update("jax_disable_most_optimizations", True)
 # Splitting a small program for parallel compilation costs more CPU than it saves.
 os.environ["XLA_FLAGS"] = "--xla_cpu_parallel_codegen_split_count=1"
-# JAX 0.10 still has XLA's older code generator, which saves another third. CI runs the
-# default one with the newest JAX.
-if jax.__version_info__ <= (0, 10, 2):
-    os.environ["XLA_FLAGS"] += " --xla_cpu_use_fusion_emitters=false"
+# httpcore2 2.19 overflows on a timeout of over 24 days, which stands for none.
+if float(os.environ.get("HF_HUB_ETAG_TIMEOUT", 0)) > 1e6:
+    os.environ["HF_HUB_ETAG_TIMEOUT"] = "1000000"
 # Idle BLAS and OpenMP threads spin, in each of hundreds of subprocesses.
 os.environ["OPENBLAS_NUM_THREADS"] = os.environ["OMP_NUM_THREADS"] = "1"
 # CI may run in a pod, which is no job of several processes.

@@ -14,7 +14,6 @@ from typing import (
     NamedTuple,
     Protocol,
     TypeGuard,
-    TypeVar,
     cast,
     runtime_checkable,
 )
@@ -28,7 +27,6 @@ if TYPE_CHECKING:
 
     from jaxlab.data import Tokens
 
-_P = TypeVar("_P")
 Apply = Callable[..., Any]
 """`(weights, tokens int32[b, t]) -> logits float32[b, t, vocab]`. With
 `data.isolate_documents` it also gets `segments`, int32[b, t], the document id of each
@@ -138,7 +136,7 @@ class HasDtype(Protocol):
     dtype: str
 
 
-def implements[P](config: object, protocol: type[_P]) -> TypeGuard[_P]:
+def implements[P](config: object, protocol: type[P]) -> TypeGuard[P]:
     """Returns whether a config has all members of a protocol.
 
     Unlike `isinstance` since Python 3.12, it sees members that a wrapper delegates.

@@ -113,6 +113,8 @@ def list_entries(corpus: str, release: str) -> Manifest:
 def _list_path(corpus: str, path: AnyPath, release: str) -> Manifest:
     is_earlier = releases.is_before(release, "0.9")
     if isinstance(path, Path):
+        with contextlib.suppress(FileNotFoundError, NotADirectoryError):
+            path.stat()  # `is_dir` and `exists` hide every other error
         if path.is_dir():
             entries = walk.walk_folder(path, follow_links=not is_earlier)
             return Manifest(corpus, path, entries, "folder")

@@ -133,7 +133,7 @@ def _fit_documents(
     is_overlong = (sizes - 1 > length) & ~is_plain
     fitting = np.searchsorted(loss_stops, starts + length + 1, "right")
     end = np.where(is_overlong, first if overlong == "drop" else fitting, last)
-    kept = np.where(is_overlong, np.append(0, loss_stops)[end] - starts, sizes)
+    kept = np.where(is_overlong, np.append([0], loss_stops)[end] - starts, sizes)
 
     not_a_target = np.isin(starts, loss_starts)  # a document's first token
     targets = before_run[last] - before_run[first] - not_a_target
@@ -206,7 +206,7 @@ def _scan(flags: TokenArray) -> Spans:
         previous = bool(in_loss[-1])
     starts, loss_starts, loss_stops = map(np.concatenate, zip(*parts, strict=True))
     if previous:
-        loss_stops = np.append(loss_stops, len(flags))
+        loss_stops = np.append(loss_stops, [len(flags)])
     return Spans(starts, loss_starts, loss_stops)
 
 

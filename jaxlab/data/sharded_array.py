@@ -5,15 +5,13 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from jaxlab import storage
 from jaxlab.errors import UserError
 
-_Item = TypeVar("_Item")
-_Result = TypeVar("_Result")
 _CONCURRENT_FILES = 32  # hides the latency of a bucket
 _ITERATED_ELEMENTS = 2**20
 
@@ -130,8 +128,8 @@ TokenArray = np.ndarray | ShardedArray
 
 
 def map_files[Item, Result](
-    function: Callable[[_Item], _Result], items: Iterable[_Item], remote: bool
-) -> list[_Result]:
+    function: Callable[[Item], Result], items: Iterable[Item], remote: bool
+) -> list[Result]:
     """Applies a function that does I/O to each item, concurrently if it is `remote`."""
     return [*(_get_pool().map if remote else map)(function, items)]
 

@@ -42,7 +42,7 @@ def describe_rounding(
         products.append([np.sum(x * y, dtype=np.float64) for x, y in pairs])
 
     map_base(measure)
-    update_sq, overlap, error_sq = np.sum(products, axis=0)
+    update_sq, overlap, error_sq = np.array(products).sum(axis=0).tolist()
     if not update_sq:
         return "the weights are those of the base model"
     return (

@@ -16,8 +16,8 @@ from jaxlab.optim import gossip
 from jaxlab.optim.compression import BLOCK_SIZE, decode, encode, message_bytes
 
 
-def average_all[Extras](
-    payload: gossip.Tree,
+def average_all[Tree, Extras](
+    payload: Tree,
     residual: chex.ArrayTree,
     wire_dtype: str,
     axis_name: str,
@@ -25,7 +25,7 @@ def average_all[Extras](
     alive: jax.Array | None,
     weight: jax.Array | None,
     extras: Extras = (),
-) -> tuple[gossip.Tree, chex.ArrayTree, jax.Array, Extras]:
+) -> tuple[Tree, chex.ArrayTree, jax.Array, Extras]:
     """Computes `gossip.average_all` with quantized messages, for `axis_size > 1`.
 
     See `gossip.average_groups` for the arguments.

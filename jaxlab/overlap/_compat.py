@@ -67,9 +67,10 @@ if TYPE_CHECKING:  # JAX's classes, narrowed to the array types that are rewritt
 else:
     from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
 
+_ClosedJaxpr = core.ClosedJaxpr  # pyright: ignore[reportPrivateImportUsage]
 Atom = Var | Literal
-AnyJaxpr = core.Jaxpr | core.ClosedJaxpr
-JAXPR_TYPES = (core.Jaxpr, core.ClosedJaxpr)
+AnyJaxpr = core.Jaxpr | _ClosedJaxpr
+JAXPR_TYPES = (core.Jaxpr, _ClosedJaxpr)
 """These are one class in jax 0.12."""
 REDUCED_CASTS = ("reduced_vary_cast", "vary_unreduced_cast")
 REDUCED_CASTS += tuple(f"{name}_p" for name in REDUCED_CASTS)  # as in jax 0.10
@@ -279,16 +280,14 @@ def with_eqns(jaxpr: Jaxpr, eqns: list[JaxprEqn], **changes: Any) -> Any:
 
 def with_body(like: AnyJaxpr, jaxpr: Jaxpr) -> AnyJaxpr:
     """Closes `jaxpr` over the constants of `like`, if that is closed."""
-    return (
-        jaxpr if isinstance(like, core.Jaxpr) else core.ClosedJaxpr(jaxpr, like.consts)
-    )
+    return jaxpr if isinstance(like, core.Jaxpr) else _ClosedJaxpr(jaxpr, like.consts)
 
 
 def make_jit_eqn(jaxpr: Jaxpr, consts: Sequence[object], name: str) -> JaxprEqn:
     """Returns an equation that calls a jaxpr as `jax.jit` would, without retracing."""
     with jax.disable_jit(False):
         (template,) = jax.make_jaxpr(jax.jit(lambda: jax.numpy.zeros(1)))().eqns
-    closed: Any = core.ClosedJaxpr(jaxpr, list(consts))
+    closed: Any = _ClosedJaxpr(jaxpr, list(consts))
     n_in = len(closed.in_avals)
     n_out = len(closed.out_avals)
     (unspecified,) = template.params["out_shardings"]
@@ -305,8 +304,8 @@ def make_jit_eqn(jaxpr: Jaxpr, consts: Sequence[object], name: str) -> JaxprEqn:
         [Var(aval) for aval in avals] for avals in (closed.in_avals, closed.out_avals)
     )
     effects = {x for x in jaxpr.effects if not hasattr(x, "input")}
-    eqn: Any = template.replace(invars, outvars, params=params, effects=effects)
-    return eqn
+    replace: Any = template.replace
+    return replace(invars, outvars, params=params, effects=effects)
 
 
 def is_jitted(fn: object) -> bool:

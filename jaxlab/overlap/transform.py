@@ -452,9 +452,10 @@ class _Runner:
         is_cpu = jax.default_backend() == "cpu"
         if is_cpu and _will_have_rings(call, shardings, self.policy, traces):
             reference_options = jitted_call.UNOPTIMIZED
-        program = jitted_call.compile_call(
-            call, rewrite, self.compiler_options, reference_options
-        )
+        # Since 0.12.2, a trace shows the options of a jit that it has found.
+        options = dict(call.eqn.params.get("compiler_options_kvs", ()))
+        options |= self.compiler_options
+        program = jitted_call.compile_call(call, rewrite, options, reference_options)
         if program.excess:
             self.report_cost(program.excess)
         # A program without rings has been reported as unchanged.

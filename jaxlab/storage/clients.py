@@ -81,6 +81,7 @@ def request[T](scheme: str, bucket: str, key: str, call: Callable[[Any], T]) -> 
 def download_transcoded(bucket: str, key: str) -> IO[bytes]:
     """Returns a temporary copy of an object that raises `TranscodedError`."""
     from http.client import HTTPException
+    from urllib.error import HTTPError
     from urllib.parse import quote
     from urllib.request import Request, urlopen
 
@@ -95,6 +96,8 @@ def download_transcoded(bucket: str, key: str) -> IO[bytes]:
             shutil.copyfileobj(reply, copy)
     except (OSError, HTTPException) as error:
         copy.close()
+        if isinstance(error, HTTPError):
+            error.close()
         raise StorageError(f"cannot download gs://{bucket}/{key}: {error}") from None
     copy.seek(0)
     return copy

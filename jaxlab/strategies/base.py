@@ -8,7 +8,7 @@ import contextlib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Protocol, TypeVar, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
 import chex
 import jax
@@ -27,10 +27,9 @@ Restore = Callable[[], tuple[State, int] | None]
 """Returns the latest state in the run folder and its step, or None."""
 WriteScalars = Callable[[int, Mapping[str, float]], object]
 """Writes the metrics of a step."""
-_Method = TypeVar("_Method")
 
 
-def accepts_counts[Method](make_step: _Method) -> _Method:
+def accepts_counts[Method](make_step: Method) -> Method:
     """Declares that a `make_step` takes a `gradient` that also returns token counts.
 
     It marks the method, not the class, so that a subclass's own `make_step` does not

@@ -255,25 +255,37 @@ def make_projection_args():
     return x, weights["up"]
 
 
-def test_compiler_options_reach_the_compiler_or_raise_as_under_jit():
+def test_compiler_options_reach_the_compiler():
     step = jax.jit(project, compiler_options={"xla_no_such_option": True})
     x, w = make_projection_args()
     for fn, args in (step, (x, w)), (functools.partial(step, x), (w,)):
         with pytest.raises(jax.errors.JaxRuntimeError, match="xla_no_such_option"):
             with_rings(fn)(*args)
-    with pytest.raises(ValueError, match="only be passed to top-level"):
-        jax.eval_shape(with_rings(step), x, w)
     shardings = x.sharding, w.sharding
     annotated = jax.jit(project, in_shardings=shardings, compiler_options=OPTIONS)
     assert explain(annotated, x, w, policy=RING, log=lambda text: None).rewritten
 
 
 @pytest.mark.falls_back
-def test_options_that_jax_does_not_reveal_are_reported(monkeypatch):
-    monkeypatch.setattr(_compat, "_JIT_INFO", "_renamed")
-    x = np.ones(2, "float32")
+def test_nested_jit_with_options_runs_unchanged():
+    step = jax.jit(project, compiler_options=OPTIONS)
+    args = make_projection_args()
+    if jax.__version_info__ < (0, 12, 2):
+        with pytest.raises(ValueError, match="only be passed to top-level"):
+            jax.jit(overlap(step))(*args)
+        return
     with pytest.warns(OverlapSkipped, match="compiler_options"):
-        assert overlap(jax.jit(jnp.sum, compiler_options=OPTIONS))(x) == 2
+        result = jax.jit(overlap(step, policy=RING))(*args)
+    np.testing.assert_array_equal(result, jax.jit(step)(*args))
+
+
+@pytest.mark.falls_back
+def test_options_that_jax_does_not_reveal_are_not_dropped(monkeypatch):
+    monkeypatch.setattr(_compat, "_JIT_INFO", "_renamed")
+    step = jax.jit(project, compiler_options={"xla_no_such_option": True})
+    with pytest.raises(jax.errors.JaxRuntimeError, match="xla_no_such_option"):
+        with_rings(step)(*make_projection_args())
+    x = np.ones(2, "float32")
     with pytest.raises(ValueError, match="does not reveal the static arguments"):
         tune(jax.jit(jnp.sum, static_argnums=1), x, 0)
 

@@ -69,7 +69,7 @@ class Tokens(NamedTuple):
         # In a formatted conversation EOS ends each turn, and those must stay together.
         if len(stops) != count or stops[-1] != size:
             return None
-        return np.append(0, stops[:-1])
+        return np.append([0], stops[:-1])
 
     @property
     def mix(self) -> tuple[MixedCorpus, ...]:

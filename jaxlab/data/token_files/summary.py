@@ -81,7 +81,7 @@ def _describe_loss_mask(tokens: Tokens) -> Iterator[str]:
             " assistant, or the chat template renders responses in an unsupported way"
         )
     documents = np.searchsorted(starts, answers, "right") - 1
-    bounds = np.append(starts, len(flags))
+    bounds = np.append(starts, [len(flags)])
     for document in documents[starts[documents] < answers][:1]:
         example = slice(*bounds[document : document + 2])
         yield from format_example(

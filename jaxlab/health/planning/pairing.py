@@ -131,7 +131,7 @@ def plan_pairs(
         row = np.where(partner[:n] < n, partner[:n], replicas)
         table.append(row)
         for pair in enumerate(row):
-            low, high = sorted(component[list(pair)])
+            low, high = sorted(component[np.array(pair)])
             component[component == high] = low
     return np.array(table, np.int32)
 

@@ -9,7 +9,10 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
+import jax.extend.core
 
+ClosedJaxpr = jax.extend.core.ClosedJaxpr  # pyright: ignore[reportPrivateImportUsage]
+"""Since jax 0.12, this is another name of `Jaxpr`."""
 _OPTIONS_ATTRIBUTE = "_jit_info"
 ORDERS_PARTLY_MANUAL_CALLBACKS = jax.__version_info__ >= (0, 12, 1)
 """Whether an ordered callback compiles in a `shard_map` over only some mesh axes. With

@@ -5,10 +5,11 @@ from functools import cache, partial
 from typing import Any
 
 import jax
-from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn
 from jax.sharding import NamedSharding
 
 from jaxlab.optim.loop import callbacks, lookups, unit_axis
+from jaxlab.optim.loop._compat import ClosedJaxpr
 
 _OPAQUE = ("shard_map", "pallas_call")
 """Primitives whose bodies run on shards, so that XLA does not partition them."""

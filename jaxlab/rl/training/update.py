@@ -326,7 +326,7 @@ def _measure_mismatch(
         "mismatch": jnp.where(kept, mean, 0).sum() / jnp.maximum(kept.sum(), 1),
         "mismatch_max": size.max(),
         "mismatch_fresh": jnp.where(fresh, mean, 0).sum(),
-        "fresh": fresh.sum(),
+        "fresh": jnp.sum(fresh),
     }
 
 

@@ -13,6 +13,7 @@ import re
 import shlex
 import subprocess
 import threading
+import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from http.client import HTTPException
@@ -110,7 +111,11 @@ def _make_sender(target: str, timeout: float) -> Callable[[bytes], None]:
             request = urllib.request.Request(scheme + host + rest, body)
             for name, value in headers.items():
                 request.add_unredirected_header(name, value)
-            urllib.request.urlopen(request, timeout=timeout).close()
+            try:
+                urllib.request.urlopen(request, timeout=timeout).close()
+            except urllib.error.HTTPError as error:
+                error.close()
+                raise
 
         return post
     args = _split_command(target)

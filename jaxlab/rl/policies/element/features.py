@@ -228,7 +228,7 @@ class PageEncoder:
         kinds = [past.kind for past in page.history]
         steps = sum(not kind.startswith("scroll") for kind in kinds)
         names = {"", *(past.name for past in page.history)}
-        earlier = sum(self._embeddings[name] for name in sorted(names))
+        earlier: Any = sum(self._embeddings[name] for name in sorted(names))
         entered = " ".join(x.value for x in page.elements if x.value)
         texts = page.text, entered, last.name
         verbs = lexicon.find_verbs(request)

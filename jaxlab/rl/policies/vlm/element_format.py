@@ -116,6 +116,6 @@ class PagePrompt(gymnasium.ObservationWrapper):
         prompt, *responses = self._tokenizer.encode_batch(texts)
         table = np.zeros((self._max_actions, RESPONSE_TOKENS), np.int32)
         for row, ids in zip(table, responses, strict=False):
-            row[: len(ids) + 1] = np.append(ids, self._tokenizer.eos) + 1
+            row[: len(ids) + 1] = np.append(ids, [self._tokenizer.eos]) + 1
         prompt = pad_instruction((prompt + 1).tolist(), self._length)
         return observation | {"instruction": np.concatenate([prompt, table.ravel()])}

@@ -120,8 +120,9 @@ def test_token_is_required(tmp_path):
     with prometheus.serve(tmp_path, address="0.0.0.0", token="sésame") as (_, port):
         endpoint = "127.0.0.1", port
         for wrong in (None, "open", "s\xe9sam"):
-            with pytest.raises(urllib.error.HTTPError, match="401"):
+            with pytest.raises(urllib.error.HTTPError, match="401") as rejection:
                 scrape(endpoint, wrong)
+            rejection.value.close()
         assert scrape(endpoint, "sésame")
 
 
