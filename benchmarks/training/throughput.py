@@ -4,7 +4,7 @@ python -m benchmarks.training.throughput > throughput.json
 python -m benchmarks.training.throughput --dtype bfloat16 --activation swiglu
 python -m benchmarks.training.throughput --dtype both --no-loop --no-eager
 python -m benchmarks.training.throughput --preset 124m --dtype bfloat16 --seq-len 2048
-python3.12 -m benchmarks.training.throughput --torch-python .venv-peers/bin/python
+python -m benchmarks.training.throughput --torch-python .venv-peers/bin/python
 
 All arms train the same weights on the same batches with the same mathematics:
 RMSNorm, rotary embeddings, causal attention (torch: `scaled_dot_product_attention`),

@@ -139,7 +139,7 @@ class HasDtype(Protocol):
 def implements[P](config: object, protocol: type[P]) -> TypeGuard[P]:
     """Returns whether a config has all members of a protocol.
 
-    Unlike `isinstance` since Python 3.12, it sees members that a wrapper delegates.
+    Unlike `isinstance`, it sees members that a wrapper delegates.
     """
     names = {*vars(protocol), *inspect.get_annotations(protocol)}
     members = (name for name in names if not name.startswith("_"))

@@ -1,8 +1,8 @@
 """Writes the samples of format 9, at the commit of release 0.9.0.
 
     git clone . CHECKOUT && cd CHECKOUT && git checkout 5a6d7e55
-    python3.11 -m venv .venv
-    .venv/bin/pip install -e '.[dev,gui,research]' -c constraints/py311.txt
+    python3.14 -m venv .venv
+    .venv/bin/pip install -e '.[dev,gui,research]' -c constraints/py314.txt
     .venv/bin/python .../tests/promises/write_samples.py .../v9 [SAMPLE ...]
     mkdir EMPTY && cd EMPTY
     CHECKOUT/.venv/bin/python .../tests/promises/read_samples.py .../v9 [SAMPLE ...]

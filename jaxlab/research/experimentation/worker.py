@@ -604,7 +604,7 @@ def _descendants(child: _Child) -> dict[int, int]:
 def _disk_usage(folder: Path) -> int:
     """Returns the bytes in a folder, in which a program may be renaming folders."""
     total = 0
-    for parent, folders, files in os.walk(folder):  # `rglob` raises in Python 3.11
+    for parent, folders, files in os.walk(folder):
         for name in folders + files:
             with contextlib.suppress(OSError):
                 total += Path(parent, name).lstat().st_size

@@ -304,7 +304,7 @@ def test_browsergym_action_strings():
 
 
 def test_missing_browsergym_error_names_the_package():
-    with pytest.raises(UserError, match="pip install jaxlab browsergym-nothing"):
+    with pytest.raises(UserError, match="no-deps browsergym-core browsergym-nothing"):
         BrowserGymEnv("browsergym/nothing.task")
 
 

@@ -1,7 +1,6 @@
 """Tests of the pointer policy: its tokenizer, probabilities and layers."""
 
 import itertools
-import os
 from dataclasses import replace
 from functools import cache, partial
 
@@ -60,12 +59,7 @@ def build_policy():
     params = jax.device_get(jax.jit(policy.init)(jax.random.key(0)))
     # Scale up the parameters, so that no distribution is near uniform.
     params = jax.device_put(jax.tree.map(lambda x: x * 1.5, params))
-    # The tests' older code generator rounds these two programs further apart.
-    flag = "xla_cpu_use_fusion_emitters"
-    options = {flag: True} if flag in os.environ["XLA_FLAGS"] else None
-    act, score = (
-        jax.jit(f, compiler_options=options) for f in (policy.act, policy.score)
-    )
+    act, score = map(jax.jit, (policy.act, policy.score))
     return policy, params, in_batches(act), in_batches(score)
 
 

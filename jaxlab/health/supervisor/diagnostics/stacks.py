@@ -100,7 +100,6 @@ def dump_stacks(
     """
     deadline = time.monotonic() + seconds
     dumps: dict[int, list[Process]] = {rank: [] for rank in workers}
-    # The readers must not do this: `sysconfig` is not thread-safe in Python 3.11.
     program = find_py_spy()
 
     def read(rank: int, pid: int) -> None:

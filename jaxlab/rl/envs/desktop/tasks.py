@@ -37,7 +37,6 @@ class Scene(NamedTuple):
 def read_files(folder: Path) -> dict[str, str | None]:
     """Reads a folder recursively as `Files`, dropping each file's final newline."""
     files: dict[str, str | None] = {}
-    # In Python 3.11, `rglob` raises if the application renames a folder meanwhile.
     walk = os.walk(folder)
     paths = [Path(parent, x) for parent, dirs, names in walk for x in dirs + names]
     for path in sorted(paths):

@@ -362,9 +362,10 @@ def _import_task(task: str) -> str:
         cause = f" ({error})"
     if task_id not in gymnasium.registry:
         raise UserError(
-            f"the task {task_id} is not registered{cause}; for a benchmark, pip "
-            f"install jaxlab browsergym-{package}; for your own task, install "
-            f"browsergym-core and name its module, as in my_tasks:{task_id}"
+            f"the task {task_id} is not registered{cause}; pip install --no-deps "
+            f"browsergym-core browsergym-{package}, and then playwright, "
+            "beautifulsoup4, lxml and pyparsing; for your own task, name its module, "
+            f"as in my_tasks:{task_id}"
         )
     if package == "miniwob" and "MINIWOB_URL" not in os.environ:
         os.environ["MINIWOB_URL"] = f"{miniwob_tasks.html_root().as_uri()}/miniwob/"
