@@ -96,13 +96,20 @@ def compile_ray_agent():
     subprocess.run([sys.executable, "-c", program], check=True)
 
 
+def is_importable(name):
+    try:
+        return importlib.util.find_spec(name) is not None
+    except ModuleNotFoundError:  # a program's name may have a dot
+        return False
+
+
 def pytest_runtest_setup(item):
     """Skips a test if its `requires` mark names something missing, and prepares Ray."""
     for mark in item.iter_markers("requires"):
         missing = [
             name
             for name in mark.args
-            if importlib.util.find_spec(name) is None and shutil.which(name) is None
+            if shutil.which(name) is None and not is_importable(name)
         ]
         if missing:
             pytest.skip(f"{' and '.join(missing)} not installed (see `make test-all`)")

@@ -42,13 +42,39 @@ def adapt_reader(read: Read, layers: int, has_replicas: bool) -> Read:
             frozen = _map_weights(partial(function, 0), *(x.frozen for x in states))
             return with_frozen(converted, frozen)
 
-        restored = read(convert(partial(_restack_shapes, layers), target), **options)
+        stored = convert(partial(_restack_shapes, layers), target)
+        restored = read(_fit_steering(stored, lambda shape: shape), **options)
         if restored is None:
             return None
         state, step = restored
-        return convert(partial(_restack_arrays, layers), state, target), step
+        state = convert(partial(_restack_arrays, layers), state, target)
+        return _fit_steering(state, _make_zeros), step
 
     return read_adapted
+
+
+def _fit_steering(state: State, build: Callable[[Any], Any]) -> State:
+    """Replaces gossip's statistics, which have a row for each array of the weights.
+
+    They cover only the last steps. `build` gets their shapes for the state's weights.
+    """
+    steering = getattr(state.opt_state, "steering", None)
+    if steering is None:
+        return state
+    arrays = len(jax.tree.leaves(steering.control))
+
+    def fit(x: Any) -> Any:
+        replicas, _, *columns = x.shape
+        shape = replicas, arrays, *columns
+        return build(jax.ShapeDtypeStruct(shape, x.dtype, sharding=x.sharding))
+
+    recent, estimates = jax.tree.map(fit, (steering.recent, steering.estimates))
+    steering = steering._replace(recent=recent, estimates=estimates)
+    return state._replace(opt_state=state.opt_state._replace(steering=steering))
+
+
+def _make_zeros(like: jax.ShapeDtypeStruct) -> jax.Array:
+    return jnp.zeros(like.shape, like.dtype, device=like.sharding)
 
 
 def _map_weights(function: Callable[..., Any], *trees: Any) -> Any:

@@ -13,6 +13,7 @@ from jaxlab import checkpoint, config, training
 from jaxlab.cli import run_command
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.models import hf
+from jaxlab.optim.gossip_state import Estimates, Recent
 from jaxlab.training import restore, resume
 from jaxlab.training.inputs import provenance, resolve_init
 from jaxlab.training.unused_settings import find_unused_settings
@@ -143,6 +144,18 @@ def restore_into(program):
     return jax.device_get(state)
 
 
+def clear_statistics(state):
+    """Gossip's statistics of each array's last steps start again for other arrays."""
+
+    def is_statistics(x):
+        return isinstance(x, Recent | Estimates)
+
+    def clear(x):
+        return jax.tree.map(lambda x: 0 * x, x) if is_statistics(x) else x
+
+    return jax.tree.map(clear, state, is_leaf=is_statistics)
+
+
 SCANNED = dataclasses.replace(MODEL, scan=True, remat="block")
 GOSSIP = {"optimizer": config.Gossip(), "mesh": config.MeshShape(replica=2)}
 
@@ -168,7 +181,7 @@ def test_resume_stacks_the_layers_and_separates_them_again(tmp_path, fields, mov
     description = restore.describe_checkpoint(stacked, TOKENIZER.fingerprint)
     with checkpoint.open_checkpoints(tmp_path / "checkpoints") as checkpoints:
         checkpoint.save(checkpoints, 2, state, description)
-    chex.assert_trees_all_equal(restore_into(separate), stored)
+    chex.assert_trees_all_equal(restore_into(separate), clear_statistics(stored))
     # config.json now describes only one of the two checkpoints.
     old, new = (training.load_trained(tmp_path, step=step) for step in (1, 2))
     assert (old.model.scan, new.model.scan) == (False, True)

@@ -231,6 +231,8 @@ def check_features(features, capsys):
     command = write_command(features)
     if {"gossip", "Muon"} <= {*features}:
         command += ["--optimizer.direct", "2.5"]  # the reference measures no momentum
+    if "gossip" in features and "--model.scan" in command:
+        command += ["--optimizer.no-steer"]  # the reference steers each layer by itself
     check_cell(features, command, processes, capsys)
 
 

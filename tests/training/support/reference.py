@@ -16,6 +16,7 @@ from jaxlab.optimizers import get_inner, is_muon
 from jaxlab.parallel import make_mesh
 from jaxlab.training import build_program, load_tokens
 from tests.optim.support import gossip_reference
+from tests.optim.support.steering_reference import SteeredPair
 
 
 class Result(NamedTuple):
@@ -101,6 +102,20 @@ def mix(gossip, start, *updates):
     return np.float32(weights).reshape(start.shape)
 
 
+def steer(gossip, pairs, initial, history, steered):
+    """Advances each array's `SteeredPair` by the last step of the history."""
+    key = jax.random.fold_in(jax.random.key(0), len(history) - 1)
+    rank = max(x.ndim - 1 for x in jax.tree.leaves(initial))
+    random = np.asarray(jax.random.bits(key, (rank, 256), jnp.uint32))
+    find_target = functools.partial(mix, dataclasses.replace(gossip, direct=1.0))
+
+    def advance(pair, gradient, start, *updates):
+        change = find_target(start, *updates) - find_target(start, *updates[:-1])
+        pair.advance(gradient, updates[-1], change - updates[-1], random)
+
+    jax.tree.map(advance, pairs, steered, initial, *history)
+
+
 def build_optimizer(optimizer, steps):
     """Gives Muon the matrices of the layers only."""
 
@@ -127,9 +142,10 @@ def train(run):
     tx = build_optimizer(get_inner(run.optimizer), run.steps)
 
     @jax.jit
-    def update(params, state, grads):
-        updates, state = tx.update(grads, state, params)
-        return optax.apply_updates(params, updates), state
+    def update(params, state, grads, gains):
+        shrink = functools.partial(optax.tree.div, tree_y=gains)
+        updates, state = tx.update(shrink(grads), state, shrink(params))
+        return optax.apply_updates(params, optax.tree.mul(gains, updates)), state
 
     def stack(trees):
         return jax.tree.map(lambda *x: np.stack(x), *trees)
@@ -137,23 +153,29 @@ def train(run):
     fast, states = stack([params] * count), [jax.jit(tx.init)(params)] * count
     slow, momentum = fast, jax.tree.map(np.zeros_like, fast)
     initial, history = fast, []
+    pairs = jax.tree.map(SteeredPair, initial)  # neutral unless they advance
     sizes = {"length": run.seq_len, "batch": run.batch_size}
     starts = tokens.find_short_documents(run.seq_len)
     batches = data.train_batches(tokens.train, **sizes, seed=run.seed, documents=starts)
     owner_b = np.arange(run.batch_size) // (run.batch_size // count)
     for step in range(1, run.steps + 1):
-        batch, replicas = batches[step - 1], []
+        batch, replicas, steered = batches[step - 1], [], []
+        gains = jax.tree.map(lambda x: np.float32(x.gain), pairs)
         for i in range(count):
             own = batch._replace(
                 mask_abt=batch.mask_abt * (owner_b == i)[None, :, None]
             )
             params = jax.tree.map(lambda x, i=i: x[i], fast)
-            params, states[i] = update(params, states[i], gradient(params, own)[1])
+            control = jax.tree.map(lambda x, i=i: np.float32(x.control[i]), pairs)
+            steered.append(jax.tree.map(np.add, gradient(params, own)[1], control))
+            params, states[i] = update(params, states[i], steered[i], gains)
             replicas.append(params)
         history.append(jax.tree.map(np.subtract, stack(replicas), fast))
         fast = stack(replicas)
         if gossip:
             fast = jax.tree.map(functools.partial(mix, gossip), initial, *history)
+        if gossip and gossip.steer:
+            steer(gossip, pairs, initial, history, stack(steered))
         if noloco and step % noloco.inner_steps == 0:
             index = step // noloco.inner_steps - 1
             partner = optim.partners("round_robin", count, run.seed, index)
