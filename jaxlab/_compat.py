@@ -37,7 +37,8 @@ def use_compilation_cache() -> None:
     message = "Error writing persistent compilation cache entry .*bad_alloc"
     warnings.filterwarnings("ignore", message)
     index, processes = get_process_position()
-    if index > 0 and jax.default_backend() == "cpu":
+    has_own_keys = jax.__version_info__ < (0, 12, 2)
+    if index > 0 and has_own_keys and jax.default_backend() == "cpu":
         _write_cache_from_this_process()
     if processes > 1 and jax.default_backend() == "gpu":
         return
@@ -52,9 +53,9 @@ def _write_cache_from_this_process() -> None:
     """Makes a later process of a CPU job write to the persistent compilation cache.
 
     JAX writes on process 0 only, expecting the others to find its entries. On CPU they
-    do not, because the key includes the topology as each process sees it. After a
-    restart all other processes would recompile while process 0 waits. Entries are named
-    by their keys, so no two processes write the same file.
+    do not before jax 0.12.2, because the key includes the topology as each process sees
+    it. After a restart all other processes would recompile while process 0 waits.
+    Entries are named by their keys, so no two processes write the same file.
     """
     compiler = find_private("jax._src.compiler")
     put = find_private("jax._src.compilation_cache:put_executable_and_time")

@@ -257,10 +257,15 @@ def test_a_later_process_of_a_cpu_job_writes_to_the_compilation_cache(monkeypatc
     _compat.use_compilation_cache()
     assert compiler._cache_write is original
 
+    monkeypatch.setattr(coordination.find_state(), "process_id", 1)
+    monkeypatch.setattr(jax, "__version_info__", (0, 12, 2))  # all have one key
+    _compat.use_compilation_cache()
+    assert compiler._cache_write is original
+
     written = []
     put = "jax._src.compilation_cache.put_executable_and_time"
     monkeypatch.setattr(put, lambda key, module, *rest: written.append(module))
-    monkeypatch.setattr(coordination.find_state(), "process_id", 1)
+    monkeypatch.setattr(jax, "__version_info__", (0, 10, 2))
     _compat.use_compilation_cache()
     unique = np.float32(random.SystemRandom().random())  # not in the tests' cache
     jax.jit(lambda x: x + unique).lower(unique).compile()
@@ -273,6 +278,7 @@ def test_a_later_process_of_a_cpu_job_writes_to_the_compilation_cache(monkeypatc
 )
 def test_only_process_0_writes_to_the_compilation_cache(monkeypatch):
     monkeypatch.setattr(_compat, "get_process_position", lambda: (1, 2))
+    monkeypatch.setattr(jax, "__version_info__", (0, 10, 2))
     before = find_private("jax._src.compiler:_cache_write")
     _compat.use_compilation_cache()
     assert find_private("jax._src.compiler:_cache_write") is before

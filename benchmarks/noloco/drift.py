@@ -13,8 +13,8 @@ Replicas train on one device, with AdamW and with Muon. There are three problems
 With `own` data, a replica sees only its part. With `shuffled` data, the same examples
 of a step are dealt out at random, so data parallelism has one result for both.
 Gossip takes data parallelism's learning rate. Every other case gets the best of
-`RATES`, on a seed for tuning only. NoLoCo exchanges every ten steps. Losses are held
-out, of the mean model, and by seed.
+`RATES` and their doubles, on a seed for tuning only. NoLoCo exchanges every ten steps.
+Losses are held out, of the mean model, and by seed.
 
 `islands` are two of equal speed on a simulated clock, each with half of the classes or
 of the shuffled examples, and AdamW at data parallelism's rate.
@@ -195,7 +195,11 @@ def compare(out: str, name: str, inner: str) -> dict[str, Any]:
     def tune(method: str, data: str) -> float:
         if method == "gossip":
             return tune("data parallel", "own")
-        return min(RATES, key=partial(score, method, data, seed=TUNING_SEED))
+        rates = list(RATES)
+        key = partial(score, method, data, seed=TUNING_SEED)
+        while min(rates, key=key) == rates[-1]:
+            rates.append(2 * rates[-1])
+        return min(rates, key=key)
 
     def measure(method: str, kinds: tuple[str, ...]) -> dict[str, Any]:
         results = {}

@@ -12,6 +12,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import jax
 import pytest
 
 from jaxlab import research
@@ -110,6 +111,18 @@ def migrate_island(recorded):
     recorded["identities"].append([PROTOCOL_VERSION, fingerprint, key])
 
 
+def read_recorded(version, sample):
+    """Returns the values that a sample's own release gives.
+
+    Quantizing in every step amplifies a compiler's rounding, so for such a sample the
+    release has also recorded its values with jax 0.12.
+    """
+    path = SAMPLES / version / f"{sample}.jax-0.12.json"
+    if jax.__version_info__ < (0, 12) or not path.exists():
+        path = SAMPLES / version / f"{sample}.json"
+    return json.loads(path.read_text())
+
+
 def find_differences(old, new, path=""):
     """Yields where two JSON values differ by more than a compiler's rounding."""
     if isinstance(old, dict) and isinstance(new, dict):
@@ -136,7 +149,7 @@ def test_sample_matches_recorded_values(extract, request, version, sample):
     if sample.startswith("bucket"):
         request.getfixturevalue("bucket")
     extract(version, sample)
-    recorded = json.loads((SAMPLES / version / f"{sample}.json").read_text())
+    recorded = read_recorded(version, sample)
     if (version, sample) == ("v1", "agent"):
         # That release ignored the run's envs.max_steps, 2, and allowed the task's 8.
         for episode in recorded["agent"]["episodes"]:

@@ -5,6 +5,7 @@ import json
 import socket
 from pathlib import Path
 
+import jax
 import pytest
 
 from jaxlab.config import Checkpoint, Evaluate, MeshShape, Run
@@ -50,7 +51,8 @@ def test_smaller_job_finds_its_step_in_the_cache(tmp_path, monkeypatch):
     assert code == 0, error
     names = [name.rpartition("-")[0].rpartition("-")[0] for name in entries(tmp_path)]
     steps = [name for name in names if "train_step" in name]
-    assert len(steps) == 3, names  # one for each of two processes, one for the fallback
+    # One for the fallback, and one for the pair, or earlier for each process.
+    assert len(steps) == (2 if jax.__version_info__ >= (0, 12, 2) else 3), names
     new = {name for name in entries(tmp_path) if name not in before}
     assert not [name for name in new if "train_step" in name]
     assert Path(single_run.out, "config.json").exists() and "restored" not in output

@@ -6,7 +6,9 @@ adopts the running workers.
 
 import contextlib
 import dataclasses
+import importlib.metadata
 import json
+import re
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
@@ -119,14 +121,15 @@ class Launcher:
 
         Only rank 0 writes JAX's cache. If the other ranks miss its entries, a GPU job
         hangs in autotuning, and Gloo times out while they compile. They do miss them on
-        CPU, where each has other keys, and on a host that lacks the folder.
+        a host that lacks the folder, and with an earlier JAX on CPU.
         """
         agents = [self._roster.agents[slot.host] for slot in members]
         platforms = {agent.devices.platform for agent in agents}
         is_distributed = len(members) > 1
         if self._plan_sizes and not (is_distributed and "gpu" in platforms):
             return False  # `jaxlab train` has its own
-        if self._watch_only or (is_distributed and "cpu" in platforms):
+        is_on_cpus = is_distributed and "cpu" in platforms
+        if self._watch_only or (is_on_cpus and not _shares_cache_keys_on_cpu()):
             return False
         with contextlib.suppress(OSError):
             proofs = (self._folder / protocol.AGENTS_DIR / x.instance for x in agents)
@@ -173,3 +176,12 @@ class Launcher:
         allowed = () if self._watch_only else config.sizes or ()
         sizes = sorted(m for m in allowed if max(config.least, 1) <= m < n)
         return {m: list(self._extra_args(m)) for m in sizes[-NUM_PRECOMPILED_SIZES:]}
+
+
+def _shares_cache_keys_on_cpu() -> bool:
+    """Returns whether JAX gives a program one key in all processes of a CPU job."""
+    try:
+        numbers = re.findall(r"\d+", importlib.metadata.version("jax"))
+    except importlib.metadata.PackageNotFoundError:
+        return False
+    return tuple(map(int, numbers[:3])) >= (0, 12, 2)

@@ -3,6 +3,7 @@
 import contextlib
 from unittest import mock
 
+import jax
 import pytest
 
 from jaxlab.health import protocol
@@ -39,7 +40,7 @@ def launch(folder, hosts, sharing="", platform="", plan=None, **config):
     ("hosts", "sharing", "platform", "is_trainer", "has_cache"),
     [
         ("a", "a", "cpu", False, True),
-        ("ab", "ab", "cpu", False, False),
+        ("ab", "ab", "cpu", False, jax.__version_info__ >= (0, 12, 2)),
         ("ab", "ab", "gpu", False, True),
         ("ab", "ab", "", False, True),
         ("ab", "a", "gpu", False, False),

@@ -163,7 +163,8 @@ def test_watch_mode_never_restarts_and_returns_the_jobs_exit_code(supervised, tm
 def test_drained_host_exits_nonzero_and_the_job_continues(supervised, tmp_path):
     """Kubernetes restarts a failed pod, but not a completed one."""
     (tmp_path / "hosts").write_text("a 127.0.0.1\nb 127.0.0.1\n")
-    log, process = supervised(SAVES, "--hosts", "hosts", "--launch", "")
+    flags = "--hosts", "hosts", "--launch", "", "--sizes", "1", "2"
+    log, process = supervised(SAVES, *flags)
     keys = tmp_path / "health/agent.key"
     wait_until(keys.exists)
     command = [sys.executable, "-m", "jaxlab", "supervise", "agent", "--keys", keys]

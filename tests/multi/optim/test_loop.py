@@ -73,7 +73,8 @@ x, y = batches[0]
 y[-1] = np.nan
 for _ in range(1 + MAX_IN_FLIGHT):  # the report may be that late
     *state, _ = jax.block_until_ready(step(*state, x, y))
-optim.merge_replicas(state[0])
+with pytest.raises(ValueError, match="replica 1 is not finite, which ruins the mean"):
+    optim.merge_replicas(state[0])
 """
 
 
@@ -83,5 +84,4 @@ def test_two_processes_match_the_reference_resume_and_report_a_ruin(tmp_path):
     results = run_ranks(PRELUDE + STACKED + BOXED, 2, tmp_path)
     for rank, (code, _, errors) in enumerate(results):
         assert code == 0, errors[-3000:]
-        assert "replica 1 is not finite, which ruins the mean" in errors
         assert ("replica 1 is not finite, and its" in errors) == (rank == 1)

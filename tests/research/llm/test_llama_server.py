@@ -9,6 +9,7 @@ import os
 import socket
 import subprocess
 import time
+import urllib.error
 import urllib.request
 from pathlib import Path
 
@@ -72,8 +73,14 @@ def llama_server(weights, *flags, window=1024):
 
 
 def is_healthy(url):
-    with contextlib.suppress(OSError), urllib.request.urlopen(f"{url}/health"):
-        return True
+    try:
+        urllib.request.urlopen(f"{url}/health").close()
+    except urllib.error.HTTPError as error:  # it is still loading
+        error.close()
+        return False
+    except OSError:
+        return False
+    return True
 
 
 @research.tool()

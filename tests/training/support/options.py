@@ -241,7 +241,7 @@ ROWS = {
     "NoLoCo.routing": Row("step", "error", "noloco"),
     "NoLoCo.correct_drift": Row(True, "step step error", "noloco"),
     "Gossip.correct_drift": Row(True, "step step error", "gossip"),
-    "Gossip.steer": Row(False, "step step error", "gossip"),
+    "Gossip.steer": Row(False, "step", "gossip"),
     "Gossip.inner": Row(config.AdamW(lr=0.1, b1=0.0), "step", "gossip"),
     "Gossip.bits": Row(4, "step", "gossip"),
     "Gossip.inner_steps": Row(3, "step", "gossip"),

@@ -112,7 +112,7 @@ def update_findings(
         state: `FindingsState()`, or the result of the previous call.
         times: any number of new steps.
         interval: seconds of steps to collect before the detectors run again.
-        eager: report as soon in a long run as in a short one, and stragglers sooner.
+        eager: report as soon in a long run as in a short one.
     """
     if not len(times.steps):
         return state, []
@@ -178,7 +178,7 @@ def run_detectors(
     for found in (
         find_waste(table, unit),
         find_stalls(table, stalls, unit),
-        find_stragglers(table, unit / 2 if eager else unit, min_steps),
+        find_stragglers(table, unit, min_steps),
         find_slowdowns(table, unit),
     ):
         found = [_restate_as_waste(x, table, unit) for x in found]
