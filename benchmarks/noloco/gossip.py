@@ -12,8 +12,7 @@ parallelism's inner optimizer; one-bit DiLoCo takes MuLoCo's.
   Gossip does not steer there, and has trials of its own.
 - `replicas` trains the small model with 4 and 16 replicas, each with the same batch.
   With sixteen, each contender gets four more trials, and MuLoCo four for its outer
-  step. With 64, it takes that setting, with the rate raised by `LR_FACTOR` if it rose
-  from four to sixteen, and runs on one seed.
+  step.
 - `large` trains the model of `bits` with sixteen replicas, on one seed. It takes an
   hour, and runs only on request.
 - `clock` trains the small model in four processes on limited links, and needs an idle
@@ -125,8 +124,8 @@ ONLY_MUON = ["MuLoCo 0.1", "SparseLoCo 0.03", "unsteered gossip 0.03"]
 ROWS = [(x, "muon") for x in WITH_ADAMW + ONLY_MUON]
 ROWS += [(x, "adamw") for x in WITH_ADAMW]
 SCALING = {
-    ("data parallel", "muon"): (4, 16, 64),
-    ("gossip 2", "muon"): (4, 16, 64),
+    ("data parallel", "muon"): (4, 16),
+    ("gossip 2", "muon"): (4, 16),
     ("gossip 0.1", "muon"): (4, 16),
     ("MuLoCo 0.1", "muon"): (4, 16),
     ("DiLoCo 0.1", "muon"): (4, 16),
@@ -188,15 +187,11 @@ def change_setting(setting: Setting, change: Setting) -> Setting:
 
 
 def tune(out: str, name: str, inner: str, replicas: int = REPLICAS) -> Setting:
-    """Returns a contender's best setting for 4, 16 or 64 replicas."""
+    """Returns a contender's best setting for 4 or 16 replicas."""
     contender = CONTENDERS[name]
     if contender.follows:
         other = tune(out, contender.follows, inner, replicas)
         return contender.start | {x: other[x] for x in {"inner", "lr", "b1"} & {*other}}
-    if replicas == 64:
-        few, many = (tune(out, name, inner, n) for n in (REPLICAS, 16))
-        factor = LR_FACTOR if many["lr"] > few["lr"] else 1
-        return change_setting(many, {"lr_factor": factor})
     score = partial(train, out, TUNING, replicas, seed=TUNING_SEED)
 
     def attempt(best: Setting, change: Setting) -> Setting:

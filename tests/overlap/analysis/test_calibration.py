@@ -1,14 +1,17 @@
 """The H100 model agrees with published measurements, and states its error."""
 
 import json
+import subprocess
+import sys
 
-import jax
 import pytest
 
 from benchmarks.overlap import calibrate
 from jaxlab.overlap.analysis.calibration import H100 as RATES
 from jaxlab.overlap.analysis.cost_model import H100
 from tests.overlap.support.traffic import MATMUL, analyze
+from tests.rl.support.other_python import install_python
+from tests.support import ROOT
 
 RING = "source_target_pairs={{0,1},{1,2}}"
 GROUP = "replica_groups=[1,8]<=[8]"
@@ -56,13 +59,13 @@ def test_stated_error_is_that_on_held_out_timings():
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(
-    jax.__version_info__ > (0, 10, 2), reason="the fits are to jax 0.10.2's tables"
-)
 @pytest.mark.requires("jax_cuda13_plugin")
-def test_constants_are_the_fits_to_xlas_tables(capsys):
-    calibrate.main([])
-    fits = json.loads(capsys.readouterr().out)["fits"]
+def test_constants_are_the_fits_to_xlas_tables():
+    """The fits are to the tables of jax 0.10.2; later releases have only some."""
+    requirements = "jax[cuda13-local]==0.10.2", "chex", "lazy-loader", "rich", "tyro"
+    python = install_python(*requirements, name=sys.executable)
+    command = [python, "-m", "benchmarks.overlap.calibrate"]
+    fits = json.loads(subprocess.check_output(command, cwd=ROOT))["fits"]
     lines = {f"{kind} on {n}": line for kind, n, line in RATES.collectives}
     lines["small permute"], lines["large permute"] = RATES.default.lines
     for name, line in (lines | {"matmul": RATES.matmul}).items():

@@ -26,10 +26,10 @@ def _install(python, requirements):
     subprocess.run([*command, "--quiet", *requirements], cwd=ROOT, check=True)
 
 
-def install_python(*requirements):
-    """Returns the interpreter of a cached virtual environment of Python 3.11."""
+def install_python(*requirements, name="python3.11"):
+    """Returns the interpreter of a virtual environment, which is cached."""
     code = "import sys; print(sys.executable)"  # the name may be a shim
-    base = subprocess.check_output(["python3.11", "-c", code], text=True).strip()
+    base = subprocess.check_output([name, "-c", code], text=True).strip()
     digest = hashlib.sha256(repr((base, requirements)).encode()).hexdigest()
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
     folder = cache / "jaxlab-tests" / f"python-{digest[:16]}"

@@ -74,7 +74,7 @@ const CASES = {
       Due{' '}
       <Picker
         selected={v ? new Date(v + 'T12:00') : null}
-        onChange={(d) => set(d?.toLocaleDateString('sv'))}
+        onChange={(d) => set(d?.getFullYear() > 999 ? d.toLocaleDateString('sv') : undefined)}
       />
     </label>
   ),
