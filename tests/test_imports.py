@@ -29,7 +29,6 @@ OWN = {
         "jaxlab.storage",
         "matplotlib",
         "PIL",
-        "pyarrow",
         "zmq",
         "prometheus_client",
         "ray",

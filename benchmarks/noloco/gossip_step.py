@@ -3,9 +3,10 @@
     python -m benchmarks.noloco.gossip_step --part cost
     python -m benchmarks.noloco.gossip_step --part schedule    # needs the CUDA plugin
 
-`cost` times `gpt_tiny`'s step on two replicas with gossip and with no exchange, and the
-encoding and decoding alone. `schedule` compiles a step for four H100s in four nodes,
-and counts the matmuls that run during each permute; nothing runs on a GPU.
+`cost` times `gpt_tiny`'s step on two replicas with gossip, without its steering and
+with no exchange, and the encoding and decoding alone. `schedule` compiles a step for
+four H100s in four nodes, and counts the matmuls that run during each permute; nothing
+runs on a GPU.
 """
 
 import dataclasses
@@ -84,6 +85,7 @@ def measure_cost() -> dict[str, Any]:
     """Returns a replica's CPU milliseconds, from interleaved rounds."""
     jax.config.update("jax_num_cpu_devices", 2)
     arms = {"no exchange": make_step("noloco"), "gossip": make_step("gossip")}
+    arms["unsteered gossip"] = make_step("gossip --optimizer.no-steer")
     leaves = [jax.device_get(x)[0] for x in jax.tree.leaves(arms["gossip"]())]
     leaves, bits = jax.device_put(leaves), config.Gossip.bits
     encode = jax.jit(lambda xs: [low_bit.pack(*low_bit.encode(x, bits)) for x in xs])

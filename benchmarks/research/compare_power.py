@@ -2,7 +2,7 @@
 
 Paired differences are normal, and effects are in standard deviations of one seed's. The
 peers are fixed numbers of seeds: six, and as many as the stages take on average for a
-moderate gain. Runs include the check of each tree.
+moderate gain.
 
 python -m benchmarks.research.compare_power
 """
@@ -51,7 +51,7 @@ def measure(
         name: {
             "better": float(np.mean([v.found == "higher" for v in results])),
             "worse": float(np.mean([v.found == "lower" for v in results])),
-            "runs": round(float(np.mean([2 * v.n + 2 for v in results])), 2),
+            "runs": round(float(np.mean([2 * v.n for v in results])), 2),
         }
         for name, results in verdicts.items()
     }
