@@ -3,6 +3,7 @@
 That makes tests about half as fast, so it is off in `make test`.
 """
 
+import annotationlib
 import contextlib
 import dataclasses
 import functools
@@ -49,6 +50,13 @@ def add_checks(target, *, check_types, check_shapes):
         )
     if inspect.isclass(target):
         return target
+    try:
+        annotationlib.get_annotations(target)
+    except NameError:  # a later definition, which jaxtyping accepts only as a string
+        as_strings = annotationlib.Format.STRING
+        target.__annotations__ = annotationlib.get_annotations(
+            target, format=as_strings
+        )
     names = target.__globals__.values()
     has_shapes = any(getattr(x, "__module__", None) == "jaxtyping" for x in names)
     with contextlib.suppress(NameError):
