@@ -3,16 +3,18 @@
     python -m benchmarks.health.own_program slow    # resumes
     python -m benchmarks.health.own_program kills
 
-The program is `support/flax_program.py`. The arms take turns on this machine, and the
+The program is `support/flax_program.py`, or another with its arguments and files. The
 supervisor has its default options. The loop restarts all ranks when one has exited.
 
 `slow` has two ranks, one of which is on a slow host from the start, and a spare host.
 An arm's loss is its time beyond that of the loop on healthy hosts. The loop has the
-spare too, but nothing tells it to use that.
+spare too, but nothing tells it to use that. The ranks mostly sleep, so the arms run
+side by side, and only start one after another.
 
-`kills` has a model that takes long to compile. A downtime lasts from a kill until the
-job logs a step that it had not reached before. The arms without a cache turn JAX's off,
-the loop with one is given a folder, and the supervisor chooses by itself.
+`kills` has a model that takes long to compile, and its arms take turns. A downtime
+lasts from a kill until the job logs a step that it had not reached before. The arms
+without a cache turn JAX's off, the loop with one is given a folder, and the supervisor
+chooses by itself.
 """
 
 import dataclasses
@@ -23,6 +25,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor, wait
 from functools import partial
 from pathlib import Path
 from statistics import fmean
@@ -41,6 +44,8 @@ from jaxlab.system.package import jaxlab_command
 
 PROGRAM = Path(__file__).parent / "support/flax_program.py"
 POLL_S = 0.02
+STAGGER_S = 20
+"""Between the starts of two arms of `slow`; a start keeps two cores busy."""
 FIRST_KILL = 25
 KILL_PERIOD = 20
 """The program saves with this period too, so each kill loses the same five steps."""
@@ -62,6 +67,8 @@ class Options:
     """depth of the model, for `kills`; it sets the time of the compilation"""
     ranks: int = 1
     """number of processes, for `kills`"""
+    program: Path = PROGRAM
+    """the Python file to run"""
     out: str = ""
     """file that keeps finished arms, from which the benchmark resumes"""
 
@@ -102,10 +109,10 @@ def run_supervised(
 def measure(
     arm: str, arguments: Sequence[object], hosts: Sequence[str], env: dict[str, str]
 ) -> dict[str, Any]:
-    """Runs the program to its end in a new folder; returns its times in seconds."""
+    """Runs a program to its end in a new folder; returns its times in seconds."""
     own = {k: v for k, v in os.environ.items() if not k.startswith(("XLA_", "JAX_"))}
     own |= {"JAX_PLATFORMS": "cpu", "PYTHONPATH": str(Path(__file__).parents[2])}
-    command = [sys.executable, str(PROGRAM), *map(str, arguments)]
+    command = [sys.executable, *map(str, arguments)]
     run = run_supervised if arm.startswith("supervisor") else run_loop
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
@@ -123,13 +130,17 @@ def measure(
 
 def measure_slow_host(options: Options, results: Results) -> dict[str, Any]:
     """Returns each arm's times, and the supervisor's loss over the loop's."""
-    arguments = options.steps, 1, 0.5, options.slowdown
-    arms = {"healthy": "b", "loop": "slow", "supervisor": "slow"}
-    report: dict[str, Any] = {}
-    for arm, host in arms.items():
-        run = partial(measure, arm, arguments, ["a", host], {})
-        report[arm] = dict(results.get((arm, arguments), run))
-        report[arm]["lost_s"] = report[arm]["seconds"] - report["healthy"]["seconds"]
+    arguments = options.program.resolve(), options.steps, 1, 0.5, options.slowdown
+    arms = {"loop": "slow", "healthy": "b", "supervisor": "slow"}
+    futures = {}
+    with ThreadPoolExecutor(len(arms)) as pool:
+        for arm, host in arms.items():
+            run = partial(measure, arm, arguments, ["a", host], {})
+            futures[arm] = pool.submit(results.get, (arm, arguments), run)
+            wait([futures[arm]], STAGGER_S)
+    report: dict[str, Any] = {arm: dict(x.result()) for arm, x in futures.items()}
+    for row in report.values():
+        row["lost_s"] = row["seconds"] - report["healthy"]["seconds"]
     ratio = report["supervisor"]["lost_s"] / report["loop"]["lost_s"]
     return report | {"loss_vs_loop": ratio}
 
@@ -137,7 +148,8 @@ def measure_slow_host(options: Options, results: Results) -> dict[str, Any]:
 def measure_kills(options: Options, results: Results) -> dict[str, Any]:
     """Returns each arm's times, with the mean downtime."""
     kills = [FIRST_KILL + KILL_PERIOD * i for i in range(options.kills)]
-    arguments = kills[-1] + 2, options.layers, 0.2, 1, *kills
+    program = options.program.resolve()
+    arguments = program, kills[-1] + 2, options.layers, 0.2, 1, *kills
     hosts = [f"host{rank}" for rank in range(options.ranks)]
     arms = {
         "loop without a cache": NO_CACHE,
