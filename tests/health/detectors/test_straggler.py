@@ -117,6 +117,15 @@ def test_straggler_is_named_within_20_steps_whenever_it_began(onset, factor):
     np.testing.assert_allclose(state.speedup, (factor + COMM) / (1 + COMM), rtol=0.1)
 
 
+@pytest.mark.parametrize("onset", [0, 5, 101, 400])
+def test_straggler_with_short_steps_is_named_within_20_steps(onset):
+    local = STEP * np.random.default_rng(0).normal(1, 0.02, (onset + 20, 8))
+    local[onset:, 3] *= 1.3
+    window = make_window(local, np.full(len(local), 0.01))
+    [(step, alarm)] = alarms(run_detector(window, chunk=1)[0])
+    assert step >= onset and alarm.ranks == (3,)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", NOISES)
 @pytest.mark.parametrize("steps", [2_000, campaign(15_000)])
@@ -154,7 +163,7 @@ def inject_slowdown(kind, what, slowdown, seed, n=8, steps=1200, at=800):
 )
 @pytest.mark.parametrize("seeds", [1, campaign(4)])
 def test_power(kind, what, seeds):
-    """A 25 % slowdown is detected and attributed within 12 s (no rank: 30 s)."""
+    """A 25 % slowdown is detected and attributed within 8 s (all ranks: 30 s)."""
     delays = []
     for seed in range(seeds):
         result, victim = inject_slowdown(kind, what, 0.25, seed)
@@ -165,7 +174,7 @@ def test_power(kind, what, seeds):
         assert diagnosis[:4] == (expected_kind, ranks, (), scope), str(diagnosis)
         assert delay > 0 and diagnosis.confidence >= 0.5
         delays.append(delay)
-    assert np.median(delays) < (12 if what == "rank" else 30), delays
+    assert np.median(delays) < (30 if what == "all" else 8), delays
 
 
 @pytest.mark.slow

@@ -112,7 +112,8 @@ def update_findings(
         state: `FindingsState()`, or the result of the previous call.
         times: any number of new steps.
         interval: seconds of steps to collect before the detectors run again.
-        eager: report as soon in a long run as in a short one.
+        eager: report as soon in a long run as in a short one, and a sustained
+            straggler or slowdown of the collectives before it has cost seconds.
     """
     if not len(times.steps):
         return state, []
@@ -178,8 +179,8 @@ def run_detectors(
     for found in (
         find_waste(table, unit),
         find_stalls(table, stalls, unit),
-        find_stragglers(table, unit, min_steps),
-        find_slowdowns(table, unit),
+        find_stragglers(table, unit, min_steps, eager),
+        find_slowdowns(table, unit, eager),
     ):
         found = [_restate_as_waste(x, table, unit) for x in found]
         anomalies += [x for x in found if not any(_is_same(y, x) for y in anomalies)]

@@ -25,6 +25,8 @@ START_UP = 5
 """Number of first steps that may compile or be slow."""
 MIN_STALL_S = 0.05  # shorter delays are the operating system's scheduling
 ROWS_PER_OCTAVE = 32
+SUSTAINED_STEPS = 15  # with `CONTEXT`, a rank is then named within 20 steps
+SUSTAINED_S = 4.0  # short steps lose little each, so a burst of load spans many
 
 
 class Table(NamedTuple):
@@ -70,6 +72,11 @@ def make_anomaly(kind: str, table: Table, rows: slice, lost: float) -> Anomaly:
     labels = int(table.labels[first, 0]), int(table.labels[last, 1])
     seconds = float(sums["seconds"][rows].sum())
     return Anomaly(kind, (), start, end, labels, float(lost), seconds, "")
+
+
+def is_sustained(steps: int | float, seconds: float) -> bool:
+    """Returns whether an anomaly outlasts a burst of load, whatever it has cost."""
+    return steps >= SUSTAINED_STEPS and seconds >= SUSTAINED_S
 
 
 def median_of_others(x_tn: np.ndarray) -> np.ndarray:

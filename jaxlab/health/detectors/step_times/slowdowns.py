@@ -16,6 +16,7 @@ from jaxlab.health.detectors.step_times.history import (
     Anomaly,
     Table,
     find_cause,
+    is_sustained,
     make_anomaly,
 )
 from jaxlab.system.durations import format_seconds
@@ -29,8 +30,8 @@ MAX_PIECES = 64
 _CHI2_MEDIAN = 0.455  # of a squared standard normal variable
 
 
-def find_slowdowns(table: Table, unit: float) -> list[Anomaly]:
-    """Returns the level shifts, and the worst drift."""
+def find_slowdowns(table: Table, unit: float, eager: bool) -> list[Anomaly]:
+    """Returns the level shifts, and the worst drift; see `find_stragglers`."""
     shifts = []
     drifts = []
     before: slice | None = None
@@ -47,11 +48,15 @@ def find_slowdowns(table: Table, unit: float) -> list[Anomaly]:
             rows = slice(best.stop, before.stop)
             drifts.append(_describe_slowdown("drift", table, best, rows, before))
     drift = max(filter(None, drifts), key=lambda anomaly: anomaly.lost, default=None)
-    return [
-        anomaly
-        for anomaly in (*shifts, drift)
-        if anomaly and anomaly.lost >= (2 if anomaly.cause in WASTE else 5) * unit
-    ]
+
+    def matters(anomaly: Anomaly) -> bool:
+        # A burst of load slows down the hosts, but rarely the collectives alone.
+        if eager and anomaly.kind == "slowdown" and anomaly.cause == "peers":
+            if is_sustained(anomaly.end - anomaly.start, anomaly.seconds):
+                return True
+        return anomaly.lost >= (2 if anomaly.cause in WASTE else 5) * unit
+
+    return [anomaly for anomaly in (*shifts, drift) if anomaly and matters(anomaly)]
 
 
 def _level(table: Table, rows: slice) -> float:

@@ -8,6 +8,7 @@ from jaxlab.health.detectors.step_times.history import (
     find_cause,
     find_outliers,
     find_spans,
+    is_sustained,
     make_anomaly,
     measure_excess,
 )
@@ -18,6 +19,7 @@ FRACTION_MOVING = 0.15  # higher, since the slowest of many noisy ranks always l
 MIN_LAG_S = 0.01  # per step; ranks that share CPUs take turns by less
 MIN_Z = 5.0  # standard errors by which a rank must be slower; takes 25 steps
 MIN_UNITS = 2  # that a straggler must cost
+EAGER_S = 0.9  # that a sustained one must cost; wandering hosts lose less
 MIN_UNITS_MOVING = 5  # higher, since no one rank confirms it
 MIN_LATE = 0.6  # of the steps; noise makes a rank late in half of them at most
 MAX_SPACING = 5  # steps per lagging one; rarer lags are reported as stalls
@@ -27,18 +29,21 @@ MIN_TURNS = 3  # stragglers in a row that count as a moving one; two may be chan
 Group = tuple[tuple[int, ...], slice]  # columns that are slow together, and the rows
 
 
-def find_stragglers(table: Table, unit: float, min_steps: int) -> list[Anomaly]:
+def find_stragglers(
+    table: Table, unit: float, min_steps: int, eager: bool
+) -> list[Anomaly]:
     """Returns steady stragglers, and then those that are brief, sporadic or moving.
 
     Args:
         table: the steps.
         unit: seconds that scale the smallest loss worth reporting.
         min_steps: in how many steps the job must have waited.
+        eager: a sustained lag counts too, though short steps have lost little by it.
     """
     sums = table.sums
     anomalies = []
     unexplained_r = sums["usual_lag"].copy()
-    groups = _group_spans(_find_steady_ranks(table, MIN_UNITS * unit))
+    groups = _group_spans(_find_steady_ranks(table, MIN_UNITS * unit, eager))
     for columns, rows in _drop_turns(table, groups):
         anomalies.append(_describe_straggler(table, rows, columns))
         unexplained_r[rows] = 0.0
@@ -63,7 +68,9 @@ def find_stragglers(table: Table, unit: float, min_steps: int) -> list[Anomaly]:
     return anomalies
 
 
-def _find_steady_ranks(table: Table, min_lost: float) -> list[tuple[int, slice]]:
+def _find_steady_ranks(
+    table: Table, min_lost: float, eager: bool
+) -> list[tuple[int, slice]]:
     """Returns the columns and rows in which one rank is late in most steps."""
     sums = table.sums
     spans = []
@@ -75,6 +82,12 @@ def _find_steady_ranks(table: Table, min_lost: float) -> list[tuple[int, slice]]
             late = sums["late"][rows, column].sum() / sums["count"][rows].sum()
             if z >= MIN_Z and late >= MIN_LATE:
                 spans.append((column, rows))
+        if eager:  # the z-score cannot reach `MIN_Z` in so few steps
+            for rows in find_spans(excess_r, sums["seconds"], FRACTION_MOVING, EAGER_S):
+                late = sums["late"][rows, column].sum()
+                is_steady = late >= MIN_LATE * sums["count"][rows].sum()
+                if is_steady and is_sustained(late, sums["seconds"][rows].sum()):
+                    spans.append((column, rows))
     return spans
 
 
