@@ -27,6 +27,7 @@ import jax.numpy as jnp
 import optax
 
 from jaxlab.optim import compressed_exchange, gossip, inner_axes
+from jaxlab.optim.checks import is_absent
 from jaxlab.optim.gossip_state import GossipSettings
 from jaxlab.optim.settings import OuterSettings, check_axis, check_count, check_static
 
@@ -166,7 +167,7 @@ def subtract_control(
             return gradient
         return (gradient - control).astype(jnp.result_type(gradient))
 
-    grads = jax.tree.map(subtract, grads, variates.control, is_leaf=_is_none)
+    grads = jax.tree.map(subtract, grads, variates.control, is_leaf=is_absent)
 
     trained = list(filter(_is_trained, jax.tree.leaves(grads)))
     sq_norm = inner_axes.mean_over_shards(gossip.sum_of_squares(trained), axis_name)
@@ -181,20 +182,16 @@ def subtract_control(
             return total
         return total + jnp.where(is_finite, scale * jnp.float32(gradient), 0)
 
-    sums = jax.tree.map(accumulate, grads, variates.gradient_sum, is_leaf=_is_none)
+    sums = jax.tree.map(accumulate, grads, variates.gradient_sum, is_leaf=is_absent)
     usual_norm = NORM_DECAY * usual_norm + (1 - NORM_DECAY) * clipped_norm
     usual_norm = jnp.where(is_finite, usual_norm, variates.usual_norm)
     sq_norm_sum = variates.sq_norm_sum + jnp.where(is_finite, clipped_norm**2, 0)
     return grads, Variates(variates.control, sums, sq_norm_sum, usual_norm)
 
 
-def _is_none(x: object) -> bool:
-    return x is None
-
-
 def _is_trained(gradient: Any) -> bool:
     """Returns whether there is a gradient; frozen and integer leaves have none."""
-    if gradient is None or getattr(gradient, "dtype", None) == jax.dtypes.float0:
+    if is_absent(gradient) or getattr(gradient, "dtype", None) == jax.dtypes.float0:
         return False
     return jnp.issubdtype(jnp.result_type(gradient), jnp.floating)
 

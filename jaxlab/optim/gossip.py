@@ -8,6 +8,7 @@ the exchange; each sees both messages, so they agree.
 
 from collections.abc import Sequence
 from functools import partial
+from typing import Any
 
 import chex
 import jax
@@ -16,27 +17,24 @@ import numpy as np
 
 from jaxlab.optim import dtypes, inner_axes, modular
 from jaxlab.optim.compression import Difference, decode, encode
-from jaxlab.optim.pairing import row_index
 
 Message = tuple[jax.Array, ...]
 
 MAX_NORM_RATIO = 1e4
 """Partners whose payload norms differ by more than this factor skip the exchange."""
-MIN_TOTAL_WEIGHT = 1e-30
-"""Avoids 0 / 0 if no replica is alive."""
 
 
 def average_groups[Tree](
     payload: tuple[object, ...],
     residual: chex.ArrayTree,
     table_rsn: np.ndarray,
-    choice: tuple[jax.Array, int | jax.Array] | int,
+    index: jax.Array,
     axis_name: str,
     wire_dtype: str | None,
     alive: jax.Array | None,
     weight: jax.Array | None,
-    extras: Tree = (),
-    update_sizes: Sequence[jax.Array] = (),
+    extras: Tree,
+    update_sizes: Sequence[jax.Array],
 ) -> tuple[tuple[chex.ArrayTree, ...], chex.ArrayTree, jax.Array, Tree]:
     """Computes the change that moves this replica's values to its group's mean.
 
@@ -47,26 +45,21 @@ def average_groups[Tree](
         payload: this replica's trees.
         residual: accumulated quantization error, like `payload`; () for none.
         table_rsn: int[rows, stages, replicas], see `pairing`.
-        choice: a row index, or (key, round) to sample one.
+        index: the table's row for this round.
         axis_name: mesh axis of the replicas.
         wire_dtype: communication dtype, see `compression`.
         alive: bool[replicas] or None.
         weight: float[replicas] or None.
         extras: another tree to average. It may span many orders of magnitude, so it is
             sent as bfloat16 when `wire_dtype` is int8.
-        update_sizes: see `encode_all`.
+        update_sizes: the result of `measure_updates` for each array of `payload`.
 
     Returns:
         The change to `payload`; the new residual; half the squared distance between the
         first-stage partners' summed trees (NaN if unpaired); the change to `extras`.
     """
-    rows, stages, replicas = table_rsn.shape
-    if isinstance(choice, tuple):
-        index = row_index(*choice, rows)
-        partner_sn = jnp.asarray(table_rsn)[index]
-    else:
-        index = choice
-        partner_sn = jnp.asarray(table_rsn[choice])
+    _, stages, replicas = table_rsn.shape
+    partner_sn = jnp.asarray(table_rsn)[index]
     if alive is not None and weight is not None and stages > 1:
         # `weight` applies to halves of a group and `alive` to pairs: no mean is exact.
         raise ValueError("alive and weight can be combined only with group_size 2")
@@ -76,29 +69,35 @@ def average_groups[Tree](
     extra_leaves, extras_def = jax.tree.flatten(extras)
     own = [*param_leaves, *extra_leaves]
     num_params = len(param_leaves)
-    wire_dtypes = leaf_wire_dtypes(wire_dtype, num_params, len(extra_leaves))
+    extra_dtype = wire_dtype and "bfloat16"
+    wire_dtypes = [wire_dtype] * num_params + [extra_dtype] * len(extra_leaves)
+    sizes = [*update_sizes, *[None] * len(extra_leaves)]
     changes = [jnp.zeros_like(x) for x in own]
     residuals = jax.tree.leaves(residual)
     sq_distance = jnp.float32(jnp.nan)
     weight_n = weight
     for stage in range(stages):
-        paired_n, fraction_n, weight_n = pair_fractions(
+        paired_n, fraction_n, weight_n = _pair_fractions(
             partner_sn[stage], alive, weight_n
         )
-        current = [x + c for x, c in zip(own, changes, strict=True)]
-        outgoing = add_residuals(current, residuals)
-        messages = encode_all(outgoing, wire_dtypes, update_sizes)
-        received = permute(messages, index, table_rsn[:, stage], axis_name)
-        both = messages, received
-        diffs, residuals, paired, sq_skipped = subtract_messages(
-            outgoing,
-            residuals,
-            wire_dtypes,
-            both,
-            num_params,
-            paired_n[rank],
-            axis_name=axis_name,
+        outgoing = [x + c for x, c in zip(own, changes, strict=True)]
+        for i, error in enumerate(residuals):
+            outgoing[i] += error
+        messages = list(map(_encode, outgoing, wire_dtypes, sizes, strict=True))
+        replies = permute(messages, index, table_rsn[:, stage], axis_name)
+        parts = list(
+            map(_subtract, outgoing, wire_dtypes, messages, replies, strict=True)
         )
+
+        # Both partners decode both messages, so they get the same gaps up to sign.
+        sent = [x.sent for x in parts[:num_params]]
+        received = [x.received for x in parts[:num_params]]
+        is_plausible = norms_plausible(sent, received)
+        is_plausible = inner_axes.holds_on_all_shards(is_plausible, axis_name)
+        paired = paired_n[rank] & is_plausible
+        for i, error in enumerate(residuals):
+            residuals[i] = jnp.where(paired, parts[i].error, error)
+        diffs = [jnp.where(paired, x.gap, 0) for x in parts]
         changes = [
             c + fraction_n[rank].astype(c.dtype) * d
             for c, d in zip(changes, diffs, strict=True)
@@ -108,27 +107,14 @@ def average_groups[Tree](
             # For independent replicas, E|x_i - x_j|^2 is twice the variance, so a pair
             # can estimate that without an all-reduce.
             sq_distance = sum_of_squares(jax.tree.map(lambda *d: sum(d), *trees)) / 2
+            # Skipped rows count as distance, which widens the next message's range.
+            sq_skipped = jnp.float32(sum(x.sq_skipped for x in parts))
             sq_distance = jnp.where(paired, sq_distance + sq_skipped, jnp.nan)
     if residuals:
         residual = jax.tree.unflatten(jax.tree.structure(residual), residuals)
     change = jax.tree.unflatten(payload_def, changes[:num_params])
     extras_change = jax.tree.unflatten(extras_def, changes[num_params:])
     return change, residual, sq_distance, extras_change
-
-
-def leaf_wire_dtypes(
-    wire_dtype: str | None, num_params: int, num_extras: int
-) -> list[str | None]:
-    """Returns the communication dtype of each parameter array, then of each extra."""
-    return [wire_dtype] * num_params + [wire_dtype and "bfloat16"] * num_extras
-
-
-def add_residuals(
-    values: list[jax.Array], residuals: list[jax.Array]
-) -> list[jax.Array]:
-    """Adds the error-feedback residuals to the leading arrays of `values`."""
-    compensated = [x + e for x, e in zip(values, residuals, strict=False)]
-    return compensated + values[len(residuals) :]
 
 
 def measure_updates(delta: object, replica_std: jax.Array) -> list[jax.Array]:
@@ -143,61 +129,11 @@ def measure_updates(delta: object, replica_std: jax.Array) -> list[jax.Array]:
     ]
 
 
-def encode_all(
-    values: list[jax.Array],
-    wire_dtypes: list[str | None],
-    update_sizes: Sequence[jax.Array],
-) -> list[Message]:
-    """Encodes each array of `values` in its communication dtype from `wire_dtypes`.
-
-    The first arrays are weights, and `update_sizes` has the result of `measure_updates`
-    for each of those. Such an array is encoded by `modular` where that applies. All
-    other arrays are encoded by `compression`.
-    """
-    return [
-        modular.encode(x, update_sizes[i])
-        if i < len(update_sizes) and modular.applies(x, wire_dtype)
-        else encode(x, wire_dtype)
-        for i, (x, wire_dtype) in enumerate(zip(values, wire_dtypes, strict=True))
-    ]
-
-
-def subtract_messages(
-    outgoing: list[jax.Array],
-    residuals: list[jax.Array],
-    wire_dtypes: list[str | None],
-    messages: tuple[list[Message], list[Message]],
-    num_params: int,
-    paired: jax.Array,
-    axis_name: str,
-) -> tuple[list[jax.Array], list[jax.Array], jax.Array, jax.Array]:
-    """Subtracts a pair's decoded messages. Partners get the same result up to sign.
-
-    Args:
-        outgoing: this replica's arrays before encoding, from `add_residuals`.
-        residuals: accumulated quantization error.
-        wire_dtypes: communication dtype of each array.
-        messages: this replica's and the partner's.
-        num_params: number of leading arrays that are checked for plausibility.
-        paired: bool[], whether there is a partner.
-        axis_name: mesh axis of the replicas.
-
-    Returns:
-        Partner's minus own values (0 if unpaired); the new residuals; whether there is
-        a partner and both messages are plausible; and `Difference.sq_skipped`. That
-        counts as distance, which widens the range of the next message.
-    """
-    parts = list(map(_subtract, outgoing, wire_dtypes, *messages, strict=True))
-    checked = parts[:num_params]
-    plausible = norms_plausible(
-        [x.sent for x in checked], [x.received for x in checked]
-    )
-    paired &= inner_axes.holds_on_all_shards(plausible, axis_name)
-    residuals = [
-        jnp.where(paired, x.error, e) for x, e in zip(parts, residuals, strict=False)
-    ]
-    diffs = [jnp.where(paired, x.gap, 0) for x in parts]
-    return diffs, residuals, paired, jnp.float32(sum(x.sq_skipped for x in parts))
+def _encode(x: jax.Array, wire_dtype: str | None, update_size: Any) -> Message:
+    """Encodes an array; only weights in int8 need their `update_size`."""
+    if modular.applies(x, wire_dtype):
+        return modular.encode(x, update_size)
+    return encode(x, wire_dtype)
 
 
 def _subtract(x: jax.Array, wire_dtype: str | None, *messages: Message) -> Difference:
@@ -215,7 +151,7 @@ def norms_plausible(sent: list[jax.Array], received: list[jax.Array]) -> jax.Arr
     return jnp.isfinite(high) & ((low == 0) | (high <= MAX_NORM_RATIO**2 * low))
 
 
-def pair_fractions(
+def _pair_fractions(
     partner_n: jax.Array, alive: jax.Array | None, weight_n: jax.Array | None
 ) -> tuple[jax.Array, jax.Array, jax.Array | None]:
     """Returns, per replica: is it paired, the partner's fraction, the pair's weight."""
@@ -248,48 +184,6 @@ def permute[Tree](
     # `ppermute` needs static pairs, so each row is a branch. Indexing the replica axis
     # by a traced partner would compile to an all-gather.
     return jax.lax.switch(index, [partial(exchange, row) for row in table_rn], messages)
-
-
-def average_all[Tree](
-    payload: chex.ArrayTree,
-    axis_name: str,
-    axis_size: int,
-    alive: jax.Array | None,
-    weight: jax.Array | None,
-    extras: Tree = (),
-) -> tuple[chex.ArrayTree, jax.Array, Tree]:
-    """Averages over all replicas by one all-reduce. Dead replicas keep their values.
-
-    Returns:
-        The mean; |mean - own|^2 with Bessel's correction; the mean of `extras`.
-    """
-    if axis_size == 1:
-        return payload, jnp.float32(0), extras
-    own = payload, extras
-    if alive is None and weight is None:
-        mean = jax.lax.pmean(own, axis_name)
-    else:
-        fraction_n = global_fractions(axis_size, alive, weight)
-        fraction = fraction_n[jax.lax.axis_index(axis_name)]
-
-        def weigh(x: jax.Array) -> jax.Array:
-            # A dead replica may hold NaN, which a factor of 0 would not remove.
-            return jnp.where(fraction > 0, x * fraction.astype(x.dtype), 0)
-
-        mean = jax.lax.psum(jax.tree.map(weigh, own), axis_name)
-        mean = jax.tree.map(lambda a, x: jnp.where(fraction > 0, a, x), mean, own)
-    mean, extras = mean
-    sq_distance = sum_of_squares(jax.tree.map(jnp.subtract, mean, payload))
-    return mean, sq_distance * axis_size / (axis_size - 1), extras
-
-
-def global_fractions(
-    axis_size: int, alive: jax.Array | None, weight: jax.Array | None
-) -> jax.Array:
-    """Returns each replica's normalized weight in the global mean; 0 if it is dead."""
-    weight_n = jnp.ones(axis_size) if weight is None else weight
-    weight_n = weight_n if alive is None else jnp.where(alive, weight_n, 0)
-    return weight_n / jnp.maximum(jnp.sum(weight_n), MIN_TOTAL_WEIGHT)
 
 
 def root_mean_square(sq_norm: chex.Numeric, tree: object) -> jax.Array:

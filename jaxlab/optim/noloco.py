@@ -48,6 +48,7 @@ import optax
 from jax.typing import ArrayLike, DTypeLike
 
 from jaxlab.optim import (
+    all_reduce,
     compression,
     dtypes,
     gossip,
@@ -55,7 +56,6 @@ from jaxlab.optim import (
     inner_state,
     one_bit,
     outer_update,
-    quantized_all_reduce,
 )
 from jaxlab.optim.checks import check_membership, check_shapes
 from jaxlab.optim.inner_axes import cast_varying
@@ -65,14 +65,13 @@ from jaxlab.optim.outer_update import (
     mask_params,
     slow_dtype_for,
 )
-from jaxlab.optim.pairing import key_data
+from jaxlab.optim.pairing import key_data, row_index
 from jaxlab.optim.settings import (
     Default,
     OuterSettings,
     build_table,
     check_axis,
     check_settings,
-    single_row_table,
     uses_all_reduce,
 )
 
@@ -264,9 +263,7 @@ def noloco(
 
         def exchange_now(carry):
             theta = map_present(_apply_update, params, updates)
-            new, carry = _exchange(
-                settings, theta, carry, state, period, None, alive, weight
-            )
+            new, carry = _exchange(settings, theta, carry, state, period, alive, weight)
             return map_present(_replace_update, updates, new, params), carry
 
         return _exchange_if_due(settings, state, period, exchange_now, updates)
@@ -361,9 +358,11 @@ def outer_step(
     outer.pop("adopt_loaded", None)
     settings = OuterSettings(**outer)
     check_settings(settings, inner_steps)
+    if row is not None and not uses_all_reduce(settings):
+        settings = settings._replace(pairing=np.atleast_2d(row)[None])
 
     def exchange_now(carry):
-        return _exchange(settings, theta, carry, state, inner_steps, row, alive, weight)
+        return _exchange(settings, theta, carry, state, inner_steps, alive, weight)
 
     if row is not None:
         theta, carry = exchange_now(_extract_carry(settings, state))
@@ -416,7 +415,7 @@ def exchange_bytes(
         (x.shape, wire_dtype and "bfloat16", x.dtype) for x in jax.tree.leaves(extras)
     ]
     if uses_all_reduce(settings) and wire_dtype and axis_size > 1:
-        return sum(quantized_all_reduce.sent_bytes(*x, axis_size) for x in sent)
+        return sum(all_reduce.sent_bytes(*x, axis_size) for x in sent)
     payload = sum(compression.message_bytes(*x) for x in sent)
     if uses_all_reduce(settings):
         return 2 * (axis_size - 1) * payload // axis_size
@@ -496,24 +495,18 @@ def _exchange(
     carry: dict[str, Any],
     state: NoLoCoState,
     inner_steps: int,
-    row: Sequence[int] | np.ndarray | None,
     alive: jax.Array | None,
     weight: jax.Array | None,
 ) -> tuple[optax.Params, dict[str, Any]]:
     """Takes one outer step, and returns the new theta and carry."""
     check_membership(alive, weight, settings.axis_size)
-    if settings.bits:
-        if alive is not None or weight is not None:
-            raise ValueError("bits=1 needs all replicas: omit alive and weight")
-        take_step = partial(one_bit.take_outer_step, settings, inner_steps)
-        return inner_axes.call_on_auto_axes(
-            take_step, theta, carry, like=(theta, carry)
-        )
+    if settings.bits and (alive is not None or weight is not None):
+        raise ValueError("bits=1 needs all replicas: omit alive and weight")
     # `count` already includes this step, and rounds are numbered from 0.
     outer_round = state.count // inner_steps - 1
     hparams = outer_update.hparams_at(settings, outer_round)
     current = _Round(outer_round, state.key, hparams, alive, weight)
-    take_step = partial(_take_outer_step, settings, row)
+    take_step = partial(_take_outer_step, settings, inner_steps)
     return inner_axes.call_on_auto_axes(
         take_step, current, theta, carry, like=(theta, carry)
     )
@@ -531,14 +524,14 @@ class _Round(NamedTuple):
 
 def _take_outer_step(
     settings: OuterSettings,
-    row: Sequence[int] | np.ndarray | None,
+    inner_steps: int,
     current: _Round,
     theta: optax.Params,
     carry: dict[str, Any],
 ) -> tuple[optax.Params, dict[str, Any]]:
     """Applies the module's equations to one replica; `update` is their u."""
     outer_round, key, hparams, alive, weight = current
-    beta, _, gamma = hparams
+    beta, alpha, gamma = hparams
     slow = carry["slow"]
     residual = carry["residual"]
     delta, scaled, payload = outer_update.outer_message(
@@ -546,14 +539,22 @@ def _take_outer_step(
     )
     extras = inner_state.to_offsets(carry["extras"], theta)
     wire_dtype = compression.canonical_wire_dtype(settings.wire_dtype)
-    if uses_all_reduce(settings):
-        args = settings.axis_name, settings.axis_size, alive, weight, extras
-        if wire_dtype is None or settings.axis_size == 1:
-            mean, sq_distance, extras = gossip.average_all(payload, *args)
-        else:
-            (mean,), residual, sq_distance, extras = quantized_all_reduce.average_all(
-                (payload,), residual, wire_dtype, *args
-            )
+    alphas = jax.tree.map(lambda _: alpha, slow)
+    if settings.bits:
+        update, alphas, residual, sq_distance = one_bit.compute_update(
+            settings, inner_steps, delta, residual
+        )
+    elif uses_all_reduce(settings):
+        (mean,), residual, sq_distance, extras = all_reduce.average_all(
+            (payload,),
+            residual,
+            wire_dtype,
+            settings.axis_name,
+            settings.axis_size,
+            alive,
+            weight,
+            extras,
+        )
         # The mean payload is beta mean(Delta) + gamma mean(phi), so this is u.
         update = jax.tree.map(
             lambda x, s: dtypes.subtract(x, dtypes.multiply(gamma, s)), mean, slow
@@ -562,17 +563,12 @@ def _take_outer_step(
     else:
         pair = settings.exchange == "pair"
         tensors = (delta, slow) if pair else (payload,)
-        if row is None:
-            table = build_table(settings)
-            table_row = key, outer_round  # these select this round's partners
-        else:
-            table = single_row_table(settings, row)
-            table_row = 0
+        table = build_table(settings)
         change, residual, sq_distance, extras_change = gossip.average_groups(
             tensors,
             residual,
             table,
-            table_row,
+            row_index(key, outer_round, len(table)),
             settings.axis_name,
             wire_dtype,
             alive,
@@ -598,7 +594,7 @@ def _take_outer_step(
             sq_distance = _unscale_distance(sq_distance, beta)
 
     theta, slow, momentum = outer_update.apply_outer_update(
-        settings, hparams, theta, slow, carry["momentum"], update
+        settings, alphas, theta, slow, carry["momentum"], update
     )
     sq_distance = inner_axes.mean_over_shards(sq_distance, settings.axis_name)
     return theta, {

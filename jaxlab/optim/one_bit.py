@@ -19,8 +19,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jaxlab.optim import dtypes, gossip, inner_axes, inner_state, outer_update
-from jaxlab.optim.low_bit import BLOCK_SIZE
+from jaxlab.optim import dtypes, gossip, inner_axes, low_bit
 from jaxlab.optim.settings import OuterSettings
 from jaxlab.optim.steering import compute_gain
 
@@ -38,14 +37,12 @@ def init_residual(slow: optax.Params) -> tuple[Any, jax.Array]:
     return optax.tree.zeros_like(slow), jnp.ones(len(leaves), jnp.float32)
 
 
-def take_outer_step(
-    settings: OuterSettings, inner_steps: int, theta: Any, carry: dict[str, Any]
-) -> tuple[optax.Params, dict[str, Any]]:
-    """Applies the module's equations to one replica; see `noloco._take_outer_step`."""
-    slows, treedef = jax.tree.flatten(carry["slow"])
-    errors, agreement_a = carry["residual"]
-    fast = outer_update.select_exchanged(carry["slow"], theta)
-    deltas = [x.astype(s.dtype) - s for x, s in zip(fast, slows, strict=True)]
+def compute_update(
+    settings: OuterSettings, inner_steps: int, delta: optax.Updates, residual: Any
+) -> tuple[optax.Updates, Any, Any, jax.Array]:
+    """Returns u, each array's alpha, the new residual, and |mean(Delta) - Delta|^2."""
+    deltas, treedef = jax.tree.flatten(delta)
+    errors, agreement_a = residual
     averages = map(
         partial(_average, settings), deltas, jax.tree.leaves(errors), strict=True
     )
@@ -55,34 +52,10 @@ def take_outer_step(
     agreement_a = DECAY * agreement_a + (1 - DECAY) * seen_a
     gain_a = compute_gain(agreement_a, settings.axis_size)
     alpha_a = (1 - 1 / gain_a) * (1 - 1 / inner_steps)
-
-    def step(index: int, momentum: jax.Array) -> tuple[Any, Any, Any]:
-        alpha = alpha_a[index]
-        update = dtypes.multiply(gain_a[index] * (1 - alpha), means[index])
-        hparams = outer_update.OuterHParams(1.0, alpha, 0.0)
-        arrays = fast[index], slows[index], momentum, update
-        nesterov = settings._replace(nesterov=True)
-        return outer_update.apply_outer_update(nesterov, hparams, *arrays)
-
-    steps = map(
-        step, range(len(slows)), jax.tree.leaves(carry["momentum"]), strict=True
-    )
-    new, slow, momentum = map(treedef.unflatten, zip(*steps, strict=True))
-    sq_distance = gossip.sum_of_squares(
-        list(map(jnp.subtract, deltas, means, strict=True))
-    )
-    sq_distance = inner_axes.mean_over_shards(sq_distance, settings.axis_name)
-    extras = inner_state.to_offsets(carry["extras"], theta)
-    theta = jax.tree.map(
-        lambda old, x: old if isinstance(x, optax.MaskedNode) else x, theta, new
-    )
-    return theta, {
-        "extras": inner_state.from_offsets(extras, theta),
-        "slow": slow,
-        "momentum": momentum,
-        "residual": (treedef.unflatten(errors), agreement_a),
-        "replica_std": gossip.root_mean_square(sq_distance, slow),
-    }
+    updates = map(dtypes.multiply, gain_a * (1 - alpha_a), means, strict=True)
+    sq_distance = gossip.sum_of_squares(optax.tree.sub(tuple(deltas), means))
+    residual = treedef.unflatten(errors), agreement_a
+    return treedef.unflatten(updates), treedef.unflatten(alpha_a), residual, sq_distance
 
 
 def count_bytes(size: int, replicas: int) -> int:
@@ -134,7 +107,7 @@ def _average(
 
 def _find_blocks(size: int, replicas: int) -> tuple[int, int, int]:
     """Returns the shape [n, g, b] of whole bytes that pads an array the least."""
-    blocks = max(-(-size // (replicas * BLOCK_SIZE)), 1)
+    blocks = max(-(-size // (replicas * low_bit.BLOCK_SIZE)), 1)
     return replicas, blocks, 8 * max(-(-size // (8 * replicas * blocks)), 1)
 
 
@@ -142,13 +115,10 @@ def _encode(x_gb: jax.Array, mask_gb: jax.Array) -> jax.Array:
     """Returns the bytes of each block's signs, and of its RMS in bfloat16."""
     square_g = jnp.square(x_gb).sum(-1) / jnp.maximum(mask_gb.sum(-1), 1)
     rms_g = jnp.sqrt(square_g).astype(jnp.bfloat16)
-    rms_g2 = jax.lax.bitcast_convert_type(rms_g, jnp.uint8)
-    return jnp.concatenate([jnp.packbits(x_gb >= 0, axis=-1), rms_g2], axis=-1)
+    return low_bit.pack(jnp.packbits(x_gb >= 0, axis=-1), rms_g)
 
 
 def _decode(message_gb: jax.Array) -> jax.Array:
-    rms_g = jax.lax.bitcast_convert_type(message_gb[..., -2:], jnp.bfloat16)
-    rms_g1 = rms_g.astype(jnp.float32)[..., None]
-    return jnp.where(
-        jnp.unpackbits(message_gb[..., :-2], axis=-1) == 1, rms_g1, -rms_g1
-    )
+    signs_gb, rms_g = low_bit.unpack(message_gb)
+    rms_g1 = rms_g[..., None]
+    return jnp.where(jnp.unpackbits(signs_gb, axis=-1) == 1, rms_g1, -rms_g1)

@@ -67,7 +67,7 @@ def _scale_and_add(rate: ArrayLike, x: jax.Array, y: jax.Array) -> jax.Array:
 
 def apply_outer_update(
     settings: OuterSettings,
-    hparams: OuterHParams,
+    alphas: chex.ArrayTree,
     theta: optax.Params,
     slow: optax.Params,
     momentum: optax.Updates,
@@ -75,18 +75,17 @@ def apply_outer_update(
 ) -> tuple[optax.Params, optax.Params, optax.Updates]:
     """Applies the outer update u, and returns the new theta, phi and m.
 
-    Leaves of `theta` that are masked in `slow` are unchanged.
+    `alphas` has the outer momentum for each array of `slow`. Leaves of `theta` that are
+    masked in `slow` are unchanged.
     """
-    alpha = hparams.momentum
     # This is equation 2, with the sign that beta has in equation 32.
-    momentum = jax.tree.map(
-        lambda m, u: _scale_and_add(alpha, m, u).astype(m.dtype), momentum, update
-    )
+    wide = jax.tree.map(_scale_and_add, alphas, momentum, update)
+    momentum = jax.tree.map(lambda x, m: x.astype(m.dtype), wide, momentum)
     step = momentum
-    if settings.nesterov:
+    if settings.nesterov or settings.bits:
         # This is the original DiLoCo's step. The NoLoCo paper calls its momentum
         # Nesterov too, but adds m itself, which is the heavy-ball form.
-        step = jax.tree.map(partial(_scale_and_add, alpha), momentum, update)
+        step = jax.tree.map(_scale_and_add, alphas, momentum, update)
     slow = jax.tree.map(lambda s, d: dtypes.add(s, d).astype(s.dtype), slow, step)
     theta = jax.tree.map(
         lambda p, s: p if isinstance(s, optax.MaskedNode) else s.astype(p.dtype),

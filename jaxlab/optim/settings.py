@@ -2,7 +2,7 @@
 
 import numbers
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -10,10 +10,10 @@ import jax
 import numpy as np
 import optax
 from jax.core import Tracer
-from jax.typing import ArrayLike, DTypeLike
+from jax.typing import DTypeLike
 
 from jaxlab.optim import compression
-from jaxlab.optim.pairing import check_table, pairing_table
+from jaxlab.optim.pairing import pairing_table
 from jaxlab.optim.stability import contraction, gamma_max
 
 CHECKED_ROUNDS = (0, *(2**k for k in range(17)))
@@ -65,12 +65,6 @@ def build_table(settings: OuterSettings) -> np.ndarray:
     return pairing_table(
         settings.pairing, settings.axis_size, settings.seed, settings.group_size
     )
-
-
-def single_row_table(settings: OuterSettings, row: ArrayLike | Sequence) -> np.ndarray:
-    """Returns a one-row pairing table for partners chosen on the host."""
-    stages = np.atleast_2d(np.asarray(row))
-    return check_table(stages[None], settings.axis_size)
 
 
 def check_settings(settings: OuterSettings, inner_steps: int | None) -> None:

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from jaxlab.optim.noloco import exchange_bytes
-from jaxlab.optim.quantized_all_reduce import average_all
+from jaxlab.optim.all_reduce import average_all
 from tests.support.cases import slow_after
 
 TREE = {"a": (40, 30), "b": (7,), "c": ()}

@@ -6,12 +6,14 @@ an embedding lookup, and the selection of the label's logit in a cross-entropy. 
 workaround is to replicate the indexed array, called the *table* here.
 """
 
+from functools import partial
 from typing import Any
 
 import jax
 from jax.extend.core import JaxprEqn
 from jax.sharding import PartitionSpec
 
+from jaxlab.optim.inner_axes import call_on_auto_axes
 from jaxlab.optim.loop.equations import replace_equation
 
 _LOOKUPS = ("gather", "scatter", "scatter-add")
@@ -52,13 +54,6 @@ def replicate_table(eqn: JaxprEqn) -> JaxprEqn:
             return result
         return replicate(result)  # a scatter returns the updated table
 
-    def lookup_on_auto_axes(*arrays: jax.Array) -> jax.Array:
-        axes = jax.sharding.get_abstract_mesh().explicit_axes
-        if not axes:
-            return lookup(*arrays)
-        result: Any = eqn.outvars[0].aval
-        spec = result.sharding.spec
-        call: Any = jax.sharding.auto_axes(lookup, axes=axes, out_sharding=spec)
-        return call(*arrays)
-
-    return replace_equation(eqn, lookup_on_auto_axes)
+    result: Any = eqn.outvars[0].aval
+    like = jax.ShapeDtypeStruct(result.shape, result.dtype, sharding=result.sharding)
+    return replace_equation(eqn, partial(call_on_auto_axes, lookup, like=like))

@@ -52,7 +52,8 @@ def map_stacked(step: FlatStep, layout: Layout) -> Callable[..., Any]:
     """
 
     def per_replica(*arrays: Any) -> tuple[list[Any], list[Any], trees.Static]:
-        outputs = call_replica(step, arrays, layout)
+        run = partial(_trace_and_run, step, layout)
+        outputs = unit_axis.call_with_auto_axis(run, *arrays)
         outputs = outputs, diagnosis.measure_status(outputs)
         return trees.separate(outputs, trees.find_shared(outputs))
 
@@ -140,12 +141,8 @@ def map_shards(
     )
 
 
-def call_replica(step: FlatStep, arrays: Sequence[Any], layout: Layout) -> Any:
-    """Traces and checks the step, and evaluates it with this replica's PRNG keys."""
-    return unit_axis.call_with_auto_axis(partial(_trace_and_run, step, layout), *arrays)
-
-
 def _trace_and_run(step: FlatStep, layout: Layout, *arrays: Any) -> Any:
+    """Traces and checks the step, and evaluates it with this replica's PRNG keys."""
     inputs = []
     for x, role in zip(arrays, step.roles, strict=True):
         if role == Role.KEY:

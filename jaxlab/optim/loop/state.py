@@ -50,7 +50,7 @@ def replicate_state[Tree](
     return trees.merge_modules(stack_state(trees.split_modules(state), layout))
 
 
-def stack_state[Tree](state: Tree, layout: Layout, derive_keys: bool = True) -> Tree:
+def stack_state[Tree](state: Tree, layout: Layout) -> Tree:
     """Adds the replica axis to one model's state, whose NNX objects are split."""
     size, axis, mesh = layout
     tree = numbers_to_arrays(state)
@@ -75,8 +75,8 @@ def stack_state[Tree](state: Tree, layout: Layout, derive_keys: bool = True) -> 
         ]
         shardings = [make_sharding(mesh, spec) for spec in specs]
         arrays = [put(x, mesh, get_spec(x)) for x in arrays]
-    stack = jax.jit(_stack_arrays, static_argnums=(1, 2, 3), out_shardings=shardings)
-    stacked = stack(arrays, tuple(trees.find_shared(tree)), size, derive_keys)
+    stack = jax.jit(_stack_arrays, static_argnums=(1, 2), out_shardings=shardings)
+    stacked = stack(arrays, tuple(leaf.shared for leaf in leaves), size)
     for index, x in enumerate(arrays):
         if kind := get_host_memory(x):
             sharding = stacked[index].sharding.with_memory_kind(kind)
@@ -85,10 +85,10 @@ def stack_state[Tree](state: Tree, layout: Layout, derive_keys: bool = True) -> 
 
 
 def _stack_arrays(
-    arrays: list[jax.Array], shared: tuple[bool, ...], size: int, derive_keys: bool
+    arrays: list[jax.Array], shared: tuple[bool, ...], size: int
 ) -> list[jax.Array]:
     def stack(x: jax.Array) -> jax.Array:
-        if derive_keys and (is_typed_key(x) or is_raw_key(x)):
+        if is_typed_key(x) or is_raw_key(x):
             return jax.vmap(derive_key, (None, 0))(x, jnp.arange(size))
         return jnp.broadcast_to(fix_counter_type(x), (size, *x.shape))
 

@@ -1,5 +1,6 @@
-"""A quantized all-reduce, which XLA lacks: an all-to-all, then an all-gather.
+"""DiLoCo's mean over all replicas, exact or quantized.
 
+XLA lacks a quantized all-reduce, so that is an all-to-all, and then an all-gather.
 Each replica receives one chunk from all others, averages it and broadcasts the mean.
 Both transfers are quantized, and all replicas get bitwise identical results.
 """
@@ -10,23 +11,27 @@ from functools import partial
 import chex
 import jax
 import jax.numpy as jnp
+import optax
 from jax.typing import DTypeLike
 
 from jaxlab.optim import gossip
 from jaxlab.optim.compression import BLOCK_SIZE, decode, encode, message_bytes
 
+MIN_TOTAL_WEIGHT = 1e-30
+"""Avoids 0 / 0 if no replica is alive."""
+
 
 def average_all[Tree, Extras](
     payload: Tree,
     residual: chex.ArrayTree,
-    wire_dtype: str,
+    wire_dtype: str | None,
     axis_name: str,
     axis_size: int,
     alive: jax.Array | None,
     weight: jax.Array | None,
     extras: Extras = (),
 ) -> tuple[Tree, chex.ArrayTree, jax.Array, Extras]:
-    """Computes `gossip.average_all` with quantized messages, for `axis_size > 1`.
+    """Averages over all replicas by one all-reduce. Dead replicas keep their values.
 
     See `gossip.average_groups` for the arguments.
 
@@ -34,26 +39,36 @@ def average_all[Tree, Extras](
         The mean; the new residual; |mean - own|^2 with Bessel's correction; and the
         mean of `extras`.
     """
-    fraction_n = gossip.global_fractions(axis_size, alive, weight)
-    active = fraction_n[jax.lax.axis_index(axis_name)] > 0
-    mean_of = partial(_quantized_mean, axis_name=axis_name, fraction_n=fraction_n)
-    errors = residual or jax.tree.map(jnp.zeros_like, payload)
-    (own, treedef) = jax.tree.flatten(payload)
-    old_errors = jax.tree.leaves(errors)
-    pairs = [mean_of(x + e, wire_dtype) for x, e in zip(own, old_errors, strict=True)]
-    mean = [jnp.where(active, a, x) for (a, _), x in zip(pairs, own, strict=True)]
-    if residual:
-        new_errors = [
-            jnp.where(active, e, old)
-            for (_, e), old in zip(pairs, old_errors, strict=True)
-        ]
-        residual = jax.tree.unflatten(jax.tree.structure(residual), new_errors)
-    sq_distance = gossip.sum_of_squares([a - x for a, x in zip(mean, own, strict=True)])
-    extras = jax.tree.map(
-        lambda x: jnp.where(active, mean_of(x, "bfloat16")[0], x), extras
-    )
-    sq_distance *= axis_size / (axis_size - 1)
-    return jax.tree.unflatten(treedef, mean), residual, sq_distance, extras
+    if axis_size == 1:
+        return payload, residual, jnp.float32(0), extras
+    own = payload, extras
+    is_uniform = alive is None and weight is None
+    weight_n = jnp.ones(axis_size) if weight is None else weight
+    weight_n = weight_n if alive is None else jnp.where(alive, weight_n, 0)
+    fraction_n = weight_n / jnp.maximum(jnp.sum(weight_n), MIN_TOTAL_WEIGHT)
+    fraction = fraction_n[jax.lax.axis_index(axis_name)]
+    keep_if_dead = partial(jax.tree.map, partial(jnp.where, fraction > 0))
+
+    def weigh(x: jax.Array) -> jax.Array:
+        # A dead replica may hold NaN, which a factor of 0 would not remove.
+        return jnp.where(fraction > 0, x * fraction.astype(x.dtype), 0)
+
+    if wire_dtype is not None:
+        mean_of = partial(_quantized_mean, axis_name=axis_name, fraction_n=fraction_n)
+        outgoing = optax.tree.add(payload, residual) if residual else payload
+        pairs = jax.tree.map(lambda x: mean_of(x, wire_dtype), outgoing)
+        mean = jax.tree.map(lambda _, pair: pair[0], payload, pairs)
+        means = mean, jax.tree.map(lambda x: mean_of(x, "bfloat16")[0], extras)
+        if residual:
+            errors = jax.tree.map(lambda _, pair: pair[1], payload, pairs)
+            residual = keep_if_dead(errors, residual)
+    elif is_uniform:
+        means = jax.lax.pmean(own, axis_name)
+    else:
+        means = jax.lax.psum(jax.tree.map(weigh, own), axis_name)
+    mean, extras = means if is_uniform else keep_if_dead(means, own)
+    sq_distance = gossip.sum_of_squares(optax.tree.sub(mean, payload))
+    return mean, residual, sq_distance * axis_size / (axis_size - 1), extras
 
 
 def _quantized_mean(
