@@ -25,6 +25,8 @@ BLOCK_SIZE = 64
 """Minimum number of elements that share a scale otherwise."""
 _WIRE_DTYPES = {"bf16": "bfloat16", "bfloat16": "bfloat16", "int8": "int8"}
 
+Message = tuple[jax.Array, ...]
+
 
 class Difference(NamedTuple):
     """One array of a pair's messages, decoded."""
@@ -49,7 +51,7 @@ def canonical_wire_dtype(dtype: DTypeLike | None) -> str | None:
     return _WIRE_DTYPES[name]
 
 
-def encode(x: jax.Array, wire_dtype: str | None) -> tuple[jax.Array, ...]:
+def encode(x: jax.Array, wire_dtype: str | None) -> Message:
     """Returns the arrays to send for `x`. Non-finite values decode as NaN."""
     if wire_dtype is None:
         return (x,)
@@ -74,9 +76,7 @@ def _truncate(scale: jax.Array) -> jax.Array:
     return jax.lax.bitcast_convert_type(bits, jnp.float32)
 
 
-def decode(
-    message: tuple[jax.Array, ...], wire_dtype: str | None, dtype: DTypeLike
-) -> jax.Array:
+def decode(message: Message, wire_dtype: str | None, dtype: DTypeLike) -> jax.Array:
     """Dequantizes the result of `encode` to `dtype`."""
     if wire_dtype is None:
         return message[0]

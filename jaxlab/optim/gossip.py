@@ -16,9 +16,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxlab.optim import dtypes, inner_axes, modular
-from jaxlab.optim.compression import Difference, decode, encode
-
-Message = tuple[jax.Array, ...]
+from jaxlab.optim.compression import Difference, Message, decode, encode
 
 MAX_NORM_RATIO = 1e4
 """Partners whose payload norms differ by more than this factor skip the exchange."""

@@ -18,6 +18,7 @@ import numpy as np
 from jax import lax
 
 from jaxlab.optim import compression, dtypes
+from jaxlab.optim.compression import Message
 
 RANGE = 16
 """Partners may differ by this many times the largest update."""
@@ -35,8 +36,6 @@ MANTISSA_BITS = 23
 """The bits of a float32 below its exponent."""
 ROUNDING_ERROR = 0.51
 """The largest error of a level, in steps: one half, and a margin."""
-
-Message = tuple[jax.Array, ...]
 
 
 def applies(x: jax.Array, wire_dtype: str | None) -> bool:

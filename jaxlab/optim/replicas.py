@@ -319,17 +319,19 @@ def is_array(x: object) -> bool:
     return isinstance(x, jax.Array | np.ndarray | np.number | np.bool_)
 
 
-def numbers_to_arrays[Tree](tree: Tree, keep_bools: bool = False) -> Tree:
+def numbers_to_arrays[Tree](
+    tree: Tree, is_kept: Callable[[Any, Any], bool] = lambda path, x: False
+) -> Tree:
     """Converts Python numbers as `jit` does; those in Equinox modules are settings."""
     module = getattr(sys.modules.get("equinox"), "Module", ())
 
-    def convert(x: object) -> object:
-        keep = keep_bools and isinstance(x, bool)
-        return (
-            jnp.asarray(x) if isinstance(x, int | float | complex) and not keep else x
-        )
+    def convert(path: jax.tree_util.KeyPath, x: object) -> object:
+        is_number = isinstance(x, int | float | complex)
+        return jnp.asarray(x) if is_number and not is_kept(path, x) else x
 
-    return jax.tree.map(convert, tree, is_leaf=lambda x: isinstance(x, module))
+    return jax.tree.map_with_path(
+        convert, tree, is_leaf=lambda x: isinstance(x, module)
+    )
 
 
 def _map_arrays[Tree](function: Callable[[Any], object], tree: Tree) -> Tree:

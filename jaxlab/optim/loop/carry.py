@@ -96,7 +96,7 @@ def keep_shardings(
     free = {i for i in moments if state[i].value.shape in sharded_shapes}
     if any(map(is_sharded, moments)):
         free = set()
-    results, treedef = jax.tree.flatten(outputs)
+    results, skeleton = trees.partition(outputs)
     for position, index in match_state(state, outputs).items():
         spec = specs[index]
         if spec is None or index in free:
@@ -105,4 +105,4 @@ def keep_shardings(
         results[position] = jax.lax.with_sharding_constraint(
             results[position], sharding
         )
-    return treedef.unflatten(results)
+    return skeleton.fill(results)

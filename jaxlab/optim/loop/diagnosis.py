@@ -20,7 +20,6 @@ from jax.core import Tracer
 
 from jaxlab.optim import gossip
 from jaxlab.optim.loop import trees
-from jaxlab.optim.loop.layout import to_device_memory
 from jaxlab.optim.replicas import get_exchanged, get_field, list_outer_states
 from jaxlab.system.logs import get_logger
 
@@ -54,10 +53,9 @@ class Status:
 
 def measure_status(outputs: Any) -> Status | None:
     """Returns one replica's status, if its step has returned the optimizer's state."""
-    if not list_outer_states(outputs):
-        return None
-    outputs = jax.tree.map(to_device_memory, outputs)  # XLA drops the unused copies
     states = list_outer_states(outputs)
+    if not states:
+        return None
     replica_std = jnp.stack([x for s in states for x in _list_field(s, "replica_std")])
     replica_std = jnp.max(replica_std).astype(jnp.float32)
     # A refused exchange leaves `replica_std` not finite, so a healthy step reads no

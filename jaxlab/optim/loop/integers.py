@@ -9,7 +9,6 @@ from typing import Any
 
 import jax
 
-from jaxlab.optim.loop import trees
 from jaxlab.optim.replicas import numbers_to_arrays
 
 
@@ -37,9 +36,8 @@ class Integers:
         return self._to_arrays(values)
 
     def _to_arrays(self, values: Any) -> Any:
-        def hide(path: jax.tree_util.KeyPath, x: Any) -> Any:
-            is_kept = isinstance(x, int) and not self._is_traced.get(path)
-            return trees.freeze_constants(x) if is_kept else x
+        def is_kept(path: jax.tree_util.KeyPath, x: Any) -> bool:
+            is_untraced = isinstance(x, int) and not self._is_traced.get(path)
+            return is_untraced or isinstance(x, bool)
 
-        hidden = jax.tree.map_with_path(hide, values)
-        return trees.thaw_constants(numbers_to_arrays(hidden, keep_bools=True))
+        return numbers_to_arrays(values, is_kept)

@@ -23,7 +23,7 @@ from jax.sharding import Mesh, PartitionSpec
 from jaxlab.optim.keys import derive_key
 from jaxlab.optim.loop import diagnosis, tables, trees, unit_axis
 from jaxlab.optim.loop.arguments import Role
-from jaxlab.optim.loop.layout import Layout, put
+from jaxlab.optim.loop.layout import Layout, put, to_device_memory
 from jaxlab.optim.loop.rewrite import adapt_jaxpr
 from jaxlab.optim.replicas import numbers_to_arrays, unshard_first_axis
 from jaxlab.optim.settings import varies_over
@@ -39,7 +39,7 @@ class FlatStep(NamedTuple):
     """One replica's step, as a function of the arrays in its arguments."""
 
     call: Callable[..., Any]
-    """Returns a tree whose leaves are arrays."""
+    """Returns the `trees.partition` of the results."""
     roles: list[Role]
     batch: dict[int, str]
     """The names of the batch's arrays, by index."""
@@ -48,13 +48,14 @@ class FlatStep(NamedTuple):
 def map_stacked(step: FlatStep, layout: Layout) -> Callable[..., Any]:
     """Returns the step of all replicas, whose results have a leading replica axis.
 
-    It returns the step's results and their `diagnosis.Status`.
+    It returns the step's results and their `diagnosis.Status`, for `trees.join`.
     """
 
     def per_replica(*arrays: Any) -> tuple[list[Any], list[Any], trees.Static]:
         run = partial(_trace_and_run, step, layout)
-        outputs = unit_axis.call_with_auto_axis(run, *arrays)
-        outputs = outputs, diagnosis.measure_status(outputs)
+        results, skeleton = unit_axis.call_with_auto_axis(run, *arrays)
+        fetched = skeleton.fill(map(to_device_memory, results))  # XLA drops the unused
+        outputs = skeleton.fill(results), diagnosis.measure_status(fetched)
         return trees.separate(outputs, trees.find_shared(outputs))
 
     def on_one_device(*arrays: Any) -> Any:
@@ -70,7 +71,7 @@ def map_stacked(step: FlatStep, layout: Layout) -> Callable[..., Any]:
             axis_name=layout.axis,
             axis_size=layout.size,
         )
-        return trees.join(*mapped(*inputs))
+        return mapped(*inputs)
 
     def per_shard(*arrays: Any) -> Any:
         # `shard_map` keeps the replica axis, with length 1, where `vmap` removes it.
@@ -80,10 +81,9 @@ def map_stacked(step: FlatStep, layout: Layout) -> Callable[..., Any]:
         own, shared, structure = per_replica(*inputs)
         return [x[None] for x in own], shared, structure
 
-    def on_mesh(*arrays: Any) -> Any:
-        return trees.join(*map_shards(per_shard, step.roles, layout)(*arrays))
-
-    mapped = on_one_device if layout.mesh is None else on_mesh
+    mapped = on_one_device
+    if layout.mesh is not None:
+        mapped = map_shards(per_shard, step.roles, layout)
     return lambda *arrays: mapped(*pad_batch(arrays, step.roles, layout))
 
 
@@ -149,7 +149,9 @@ def _trace_and_run(step: FlatStep, layout: Layout, *arrays: Any) -> Any:
             x = derive_key(x, jax.lax.axis_index(layout.axis))
         inputs.append(x)
     try:
-        jaxpr, shapes = jax.make_jaxpr(step.call, return_shape=True)(*inputs)
+        jaxpr, (shapes, skeleton) = jax.make_jaxpr(step.call, return_shape=True)(
+            *inputs
+        )
     except (TypeError, ValueError) as error:
         _explain_batch_size(error, inputs, step.roles, layout.size)
         _explain_mesh(error)
@@ -161,16 +163,15 @@ def _trace_and_run(step: FlatStep, layout: Layout, *arrays: Any) -> Any:
         raise
     if layout.size > 1:
         tables.check_batch(jaxpr.jaxpr, step.batch)
-    diagnosis.warn_if_all_reduced(jaxpr.jaxpr, shapes, layout.axis)
+    diagnosis.warn_if_all_reduced(jaxpr.jaxpr, skeleton.fill(shapes), layout.axis)
     flat_call = jax.extend.core.jaxpr_as_fun(adapt_jaxpr(jaxpr, layout.axis))
 
     def run(*arrays: Any) -> Any:
         # A constant result, such as a Python integer plus one, comes as a number.
-        results = numbers_to_arrays(flat_call(*arrays))
-        return jax.tree.unflatten(jax.tree.structure(shapes), results)
+        return numbers_to_arrays(flat_call(*arrays))
 
-    _check_lockstep(run, inputs, step.roles)
-    return run(*inputs)
+    _check_lockstep(lambda *arrays: skeleton.fill(run(*arrays)), inputs, step.roles)
+    return run(*inputs), skeleton
 
 
 def _explain_batch(error: Exception, batch: dict[int, str]) -> None:

@@ -292,7 +292,7 @@ class ReplicatedStep:
         if self._signature.static_numbers:
             return call.values
         if self._signature.is_jitted:
-            return numbers_to_arrays(call.values, keep_bools=True)
+            return numbers_to_arrays(call.values, _is_bool)
         return self._integers.convert(
             call.values, lambda values: self._can_trace(call._replace(values=values))
         )
@@ -413,8 +413,8 @@ class ReplicatedStep:
             mutated = [v for v, flag in zip(values, mutable, strict=True) if flag]
             outputs = trees.split_modules((mutated, result), TAG)
             if not self._signature.static_numbers:
-                outputs = numbers_to_arrays(outputs, keep_bools=True)
-            return trees.freeze_constants(outputs)
+                outputs = numbers_to_arrays(outputs, _is_bool)
+            return trees.partition(outputs)
 
         return call_step
 
@@ -434,12 +434,12 @@ class ReplicatedStep:
                 program = carry.constrain_inputs(program, specs.value, mesh)
             for transform in self._transforms:
                 program = transform(program)
-            outputs, status = program(*arrays)
+            outputs, status = trees.join(*program(*arrays))
             if mesh is not None:
                 outputs = carry.keep_shardings(outputs, state, specs.value, mesh, axis)
             boxed = trees.box_stacked(outputs) if form == Form.REPLICAS else outputs
             is_boxed = tuple(trees.find_boxed(boxed))
-            results, skeleton = trees.partition(trees.thaw_constants(outputs))
+            results, skeleton = trees.partition(outputs)
             structure = _Structure(skeleton, is_boxed, trees.has_modules(outputs))
             return results, trees.Static(structure), status
 
@@ -496,6 +496,10 @@ def _has_replicas(tree: Any, count: int) -> bool:
     """Returns whether a tree has `Replicas` of this number."""
     leaves = jax.tree.leaves(tree, is_leaf=lambda x: isinstance(x, Replicas))
     return any(isinstance(x, Replicas) and len(x.stacked) == count for x in leaves)
+
+
+def _is_bool(path: jax.tree_util.KeyPath, x: object) -> bool:
+    return isinstance(x, bool)
 
 
 def _is_traced(tree: Any) -> bool:

@@ -27,15 +27,6 @@ class Static:
 
 @jax.tree_util.register_static
 @dataclass(frozen=True)
-class _Constant:
-    """A leaf that is not an array, with its type, so that 1 and True differ."""
-
-    kind: type
-    value: Any
-
-
-@jax.tree_util.register_static
-@dataclass(frozen=True)
 class Skeleton:
     """A tree without its arrays."""
 
@@ -108,20 +99,6 @@ def find_boxed(tree: Any) -> list[bool]:
 def box_stacked(tree: Any) -> Any:
     """Puts each array of a tree in `Replicas`, unless all replicas share it."""
     return map_replicas(lambda x: box(x) if is_array(x) else x, lambda x: x, tree)
-
-
-def thaw_constants(tree: Any) -> Any:
-    """Inverts `freeze_constants`."""
-    return jax.tree.map(
-        lambda x: x.value if isinstance(x, _Constant) else x,
-        tree,
-        is_leaf=lambda x: isinstance(x, _Constant),
-    )
-
-
-def freeze_constants(tree: Any) -> Any:
-    """Makes the leaves that are not arrays static, so that `jit` can return them."""
-    return jax.tree.map(lambda x: x if is_array(x) else _Constant(type(x), x), tree)
 
 
 class _SplitModule(NamedTuple):
