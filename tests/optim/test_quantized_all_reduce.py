@@ -5,8 +5,8 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from jaxlab.optim.noloco import exchange_bytes
 from jaxlab.optim.all_reduce import average_all
+from jaxlab.optim.noloco import exchange_bytes
 from tests.support.cases import slow_after
 
 TREE = {"a": (40, 30), "b": (7,), "c": ()}
