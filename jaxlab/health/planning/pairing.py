@@ -9,12 +9,12 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from jaxlab.health.planning.ring_search import (
-    Cost,
+    evaluate_grid,
     format_unreachable,
     link_delays,
     minimize_bottleneck,
     quantize_delays,
-    rounding_tolerance,
+    search_swaps,
 )
 
 EXACT_PAIRS = 12
@@ -24,10 +24,6 @@ MAX_ROWS = 32
 _MIN_KICKS = 10
 _KICK_BUDGET = 2000
 """Random kicks times nodes. Larger searches get fewer kicks, since each costs more."""
-_KICKED_NODES = 4
-"""Nodes that a kick rotates; a kick of two would be undone by the next swap."""
-_MIN_IMPROVEMENT = 1e-9
-"""A smaller decrease of the sum may be rounding error."""
 
 
 def measure_pairing(
@@ -126,7 +122,6 @@ def plan_pairs(
             raise ValueError(format_unreachable(edge, subject))
         partner = np.empty(len(unused), int)
         partner[pairs] = pairs[:, ::-1]
-        partner[pairs[:, ::-1]] = pairs
         unused[partner, np.arange(len(unused))] = np.inf
         row = np.where(partner[:n] < n, partner[:n], replicas)
         table.append(row)
@@ -148,12 +143,11 @@ def _best_pairs(edge: np.ndarray, rng: np.random.Generator) -> np.ndarray:
             _, pairs = _exact_matching(allowed, float.__add__)
         return pairs
 
-    def cost(order: np.ndarray) -> Cost:
-        used = edge[order[::2], order[1::2]]
-        return Cost(float(used.max()), math.fsum(used))
-
     off_diagonal = edge + np.diag(np.full(n, np.inf))
-    search = partial(_search_pairs, rng=rng, kicks=max(_MIN_KICKS, _KICK_BUDGET // n))
+    kicks = max(_MIN_KICKS, _KICK_BUDGET // n)
+    partners = (np.arange(n) ^ 1,)  # a pair is a ring of two
+    cost = partial(evaluate_grid, links=(edge,), successors=partners)
+    search = partial(search_swaps, successors=partners, rng=rng, kicks=kicks)
     start = np.array(_greedy_matching(off_diagonal)).ravel()
     # Every node needs a partner, so no matching beats the slowest of their best links.
     bound = float(off_diagonal.min(1).max())
@@ -191,45 +185,3 @@ def _greedy_matching(edge: np.ndarray) -> list[tuple[int, int]]:
             free[[i, j]] = False
             pairs.append((i, j))
     return pairs
-
-
-def _search_pairs(
-    order: np.ndarray,
-    edges: tuple[np.ndarray, ...],
-    *,
-    rng: np.random.Generator,
-    kicks: int,
-) -> np.ndarray:
-    """Minimizes the sum by iterated local search: partner swaps and random kicks."""
-    (edge,) = edges
-    best = _improve_pairs(order, edge)
-    value = edge[best[::2], best[1::2]].sum()
-    for _ in range(kicks):
-        kicked = best.copy()
-        chosen = rng.choice(best.size, _KICKED_NODES, replace=False)
-        kicked[chosen] = kicked[np.roll(chosen, 1)]
-        candidate = _improve_pairs(kicked, edge)
-        candidate_value = edge[candidate[::2], candidate[1::2]].sum()
-        if candidate_value < value - _MIN_IMPROVEMENT:
-            best = candidate
-            value = candidate_value
-    return best
-
-
-def _improve_pairs(order: np.ndarray, edge: np.ndarray) -> np.ndarray:
-    order = order.copy()
-    min_gain = rounding_tolerance(edge)
-    while True:
-        a = order[::2]
-        b = order[1::2]
-        used = edge[a, b]
-        old = used[:, None] + used
-        straight = edge[np.ix_(a, a)] + edge[np.ix_(b, b)] - old  # (a, a'), (b, b')
-        crossed = edge[np.ix_(a, b)] + edge[np.ix_(b, a)] - old  # (a, b'), (b, a')
-        np.fill_diagonal(straight, 0.0)
-        gain = np.minimum(straight, crossed)
-        i, j = (int(k) for k in np.unravel_index(int(gain.argmin()), gain.shape))
-        if gain[i, j] > -min_gain:
-            return order
-        swap = 2 * j if straight[i, j] < crossed[i, j] else 2 * j + 1
-        order[[2 * i + 1, swap]] = order[[swap, 2 * i + 1]]

@@ -15,6 +15,10 @@ from numpy.typing import ArrayLike
 
 EXACT_RING = 12
 """Largest number of nodes that is ordered exactly; above it, by local search."""
+_KICKED_NODES = 4
+"""Nodes that a kick rotates; a kick of two would be undone by the next swap."""
+_MIN_IMPROVEMENT = 1e-9
+"""A smaller decrease of the sum may be rounding error."""
 
 
 class Cost(NamedTuple):
@@ -24,6 +28,7 @@ class Cost(NamedTuple):
     total: float
 
 
+PerAxis = tuple[np.ndarray, ...]
 CostFn = Callable[[np.ndarray], Cost]
 
 
@@ -100,10 +105,17 @@ def is_better(candidate: Cost, current: Cost, noise: float) -> bool:
 
 def evaluate_ring(order: np.ndarray, worst: np.ndarray, total: np.ndarray) -> Cost:
     """Returns the cost of the ring that visits the nodes in this order."""
-    if len(order) < 2:
-        return Cost(0.0, 0.0)
     after = np.roll(order, -1)
     return Cost(float(worst[order, after].max()), math.fsum(total[order, after]))
+
+
+def evaluate_grid(grid: np.ndarray, links: PerAxis, successors: PerAxis) -> Cost:
+    """Returns a grid's cost, given each axis's link costs and next cells."""
+    used = [e[grid, grid[after]] for e, after in zip(links, successors, strict=True)]
+    if not used:
+        return Cost(0.0, 0.0)
+    flat = np.concatenate(used)
+    return Cost(float(flat.max()), math.fsum(flat))
 
 
 def best_ring(
@@ -252,26 +264,79 @@ def minimize_bottleneck(
     return select_best([order, attempt(cost(order).worst * (1 + noise))], cost, noise)
 
 
+def _iterate_search(
+    plan: np.ndarray,
+    improve: Callable[[np.ndarray], np.ndarray],
+    kick: Callable[[np.ndarray], np.ndarray],
+    cost: CostFn,
+    kicks: int,
+) -> np.ndarray:
+    """Minimizes the sum by iterated local search: improves each kick of the best."""
+    best = improve(plan)
+    for _ in range(kicks):
+        candidate = improve(kick(best))
+        if cost(candidate).total < cost(best).total - _MIN_IMPROVEMENT:
+            best = candidate
+    return best
+
+
 def _search_ring(
-    order: np.ndarray,
-    edges: tuple[np.ndarray, ...],
+    order: np.ndarray, edges: PerAxis, *, rng: np.random.Generator, kicks: int
+) -> np.ndarray:
+    """Minimizes a ring's sum by 2-opt, Or-opt and double-bridge kicks."""
+    (edge,) = edges
+
+    def kick(best: np.ndarray) -> np.ndarray:
+        a, b, c = np.sort(rng.choice(np.arange(1, len(best)), 3, replace=False))
+        return np.concatenate([best[:a], best[b:c], best[a:b], best[c:]])
+
+    cost = partial(evaluate_ring, worst=edge, total=edge)
+    return _iterate_search(order, partial(_improve_ring, edge=edge), kick, cost, kicks)
+
+
+def search_swaps(
+    grid: np.ndarray,
+    links: PerAxis,
     *,
+    successors: PerAxis,
     rng: np.random.Generator,
     kicks: int,
 ) -> np.ndarray:
-    """Minimizes the sum by iterated local search with double-bridge kicks."""
-    (edge,) = edges
-    best = _improve_ring(order, edge)
-    value = edge[best, np.roll(best, -1)].sum()
-    for _ in range(kicks):
-        a, b, c = np.sort(rng.choice(np.arange(1, len(best)), 3, replace=False))
-        kicked = np.concatenate([best[:a], best[b:c], best[a:b], best[c:]])
-        candidate = _improve_ring(kicked, edge)
-        candidate_value = edge[candidate, np.roll(candidate, -1)].sum()
-        if candidate_value < value - 1e-9:
-            best = candidate
-            value = candidate_value
-    return best
+    """Minimizes a grid's sum by swaps of nodes and random kicks."""
+
+    def kick(best: np.ndarray) -> np.ndarray:
+        kicked = best.copy()
+        chosen = rng.choice(best.size, _KICKED_NODES, replace=False)
+        kicked[chosen] = kicked[np.roll(chosen, 1)]
+        return kicked
+
+    improve = partial(_swap_nodes, links=links, successors=successors)
+    cost = partial(evaluate_grid, links=links, successors=successors)
+    return _iterate_search(grid, improve, kick, cost, kicks)
+
+
+def _swap_nodes(grid: np.ndarray, links: PerAxis, successors: PerAxis) -> np.ndarray:
+    grid = grid.copy()
+    cells = np.arange(grid.size)
+    predecessors = [np.argsort(after) for after in successors]
+    min_gain = max(map(rounding_tolerance, links))
+    while True:
+        # alone[a, d]: cost of putting node d into cell a while all others stay.
+        alone = np.zeros((grid.size, grid.size))
+        for edge, after, before in zip(links, successors, predecessors, strict=True):
+            alone += edge[grid[before]] + edge[:, grid[after]].T
+        placed = alone[:, grid]
+        # gain[a, b] is the change in cost if cells a and b swap, so negative is better.
+        gain = placed + placed.T - np.diag(placed)[:, None] - np.diag(placed)
+        for edge, after in zip(links, successors, strict=True):
+            # For neighbours, `placed` counts their link twice before and never after.
+            both = edge[grid, grid[after]] + edge[grid[after], grid]
+            gain[cells, after] += both
+            gain[after, cells] += both
+        a, b = np.unravel_index(int(gain.argmin()), gain.shape)
+        if gain[a, b] > -min_gain:
+            return grid
+        grid[[a, b]] = grid[[b, a]]
 
 
 def rounding_tolerance(edge: np.ndarray) -> float:

@@ -18,7 +18,7 @@ plan may have no effect there.
 
 import itertools
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -29,15 +29,17 @@ from numpy.typing import ArrayLike
 
 from jaxlab.health.planning.ring_search import (
     Cost,
+    PerAxis,
     best_ring,
     bottleneck_lower_bound,
     check_reachable,
+    evaluate_grid,
     evaluate_ring,
     format_unreachable,
     is_better,
     link_delays,
     minimize_bottleneck,
-    rounding_tolerance,
+    search_swaps,
     select_best,
 )
 
@@ -46,12 +48,8 @@ EXACT_GRID = 9
 _MIN_KICKS = 3
 _KICK_BUDGET = 400
 """Random kicks times nodes. Larger searches get fewer kicks, since each costs more."""
-_KICKED_NODES = 4
-"""Nodes that a kick rotates; a kick of two would be undone by the next swap."""
-_MIN_IMPROVEMENT = 1e-9
-"""A smaller decrease of the sum may be rounding error."""
+
 AxisWeights = Sequence[float | int] | np.ndarray | None
-PerAxis = tuple[np.ndarray, ...]
 
 
 def ring_cost(
@@ -106,13 +104,8 @@ def plan_order(
     """
     edge = link_delays(delay, both_ways)
     check_reachable(edge, both_ways)
-    identity = np.arange(len(edge))
-    planned = best_ring(edge, edge, noise, seed)
-    before = evaluate_ring(identity, edge, edge)
-    after = evaluate_ring(planned, edge, edge)
-    if not math.isfinite(after.worst):
-        raise ValueError(format_unreachable(edge, f"no ring over {len(edge)} nodes"))
-    return tuple((planned if is_better(after, before, noise) else identity).tolist())
+    ring = plan_grid(edge, [len(edge)], both_ways=both_ways, noise=noise, seed=seed)
+    return tuple(ring.tolist())
 
 
 def plan_grid(
@@ -141,7 +134,22 @@ def plan_grid(
         ValueError: as for `plan_order`, or `shape` or `weights` does not fit.
     """
     edge = link_delays(delay, both_ways)
-    return _plan_grid(edge, tuple(shape), weights, noise, seed)
+    shape = tuple(shape)
+    links, successors = _axis_links(edge, shape, weights)
+    cost = partial(evaluate_grid, links=links, successors=successors)
+    identity = np.arange(len(edge))
+    if len(links) == 1:
+        planned = best_ring(links[0], links[0], noise, seed)
+    elif len(edge) <= EXACT_GRID:
+        planned = _exhaustive_grid(len(edge), links, successors, noise)
+    else:
+        planned = _search_grid(identity, shape, links, successors, noise, seed)
+    before = cost(identity)
+    after = cost(planned)
+    if not math.isfinite(after.worst):
+        plan = f"mesh of shape {shape}" if shape[1:] else f"ring over {len(edge)} nodes"
+        raise ValueError(format_unreachable(edge, f"no {plan}"))
+    return (planned if is_better(after, before, noise) else identity).reshape(shape)
 
 
 def plan_mesh(
@@ -191,7 +199,8 @@ def plan_mesh(
     elif len(hosts) != n or not all(0 <= h < len(edge) for h in hosts):
         raise ValueError(f"hosts must name a row of delay for each of {n} devices")
     row = np.asarray(hosts, int)
-    grid = _plan_devices(edge, row, tuple(shape), weights, noise, seed)
+    plan = partial(plan_grid, both_ways=both_ways, noise=noise, seed=seed)
+    grid = _plan_devices(edge, row, tuple(shape), weights, plan)
     placed = np.empty(n, object)
     placed[:] = [devices[i] for i in grid.ravel()]
     axis_types = (AxisType.Auto,) * grid.ndim
@@ -205,8 +214,7 @@ def _plan_devices(
     row: np.ndarray,
     shape: tuple[int, ...],
     weights: AxisWeights,
-    noise: float,
-    seed: int,
+    plan: Callable[..., np.ndarray],
 ) -> np.ndarray:
     """Plans the device grid, given each device's row in the delay matrix `edge`."""
     n = len(row)
@@ -220,9 +228,9 @@ def _plan_devices(
             used = hosts[:, 0]
             leading_weights = None if weights is None else weights[:axis]
             between = edge[np.ix_(used, used)]
-            placed = _plan_grid(between, shape[:axis], leading_weights, noise, seed)
+            placed = plan(between, shape[:axis], weights=leading_weights)
             return np.arange(n).reshape(-1, block)[placed.ravel()].reshape(shape)
-    return _plan_grid(edge[np.ix_(row, row)], shape, weights, noise, seed)
+    return plan(edge[np.ix_(row, row)], shape, weights=weights)
 
 
 def _axis_links(
@@ -239,37 +247,6 @@ def _axis_links(
     used = [axis for axis, size in enumerate(shape) if size > 1]
     links = tuple(factors[axis] * edge for axis in used)
     return links, tuple(np.roll(cells, -1, axis).ravel() for axis in used)
-
-
-def _grid_cost(grid: np.ndarray, links: PerAxis, successors: PerAxis) -> Cost:
-    used = [e[grid, grid[after]] for e, after in zip(links, successors, strict=True)]
-    if not used:
-        return Cost(0.0, 0.0)
-    flat = np.concatenate(used)
-    return Cost(float(flat.max()), math.fsum(flat))
-
-
-def _plan_grid(
-    edge: np.ndarray,
-    shape: tuple[int, ...],
-    weights: AxisWeights,
-    noise: float,
-    seed: int,
-) -> np.ndarray:
-    links, successors = _axis_links(edge, shape, weights)
-    cost = partial(_grid_cost, links=links, successors=successors)
-    identity = np.arange(len(edge))
-    if len(links) == 1:
-        planned = best_ring(links[0], links[0], noise, seed)
-    elif len(edge) <= EXACT_GRID:
-        planned = _exhaustive_grid(len(edge), links, successors, noise)
-    else:
-        planned = _search_grid(identity, shape, links, successors, noise, seed)
-    before = cost(identity)
-    after = cost(planned)
-    if not math.isfinite(after.worst):
-        raise ValueError(format_unreachable(edge, f"no mesh of shape {shape}"))
-    return (planned if is_better(after, before, noise) else identity).reshape(shape)
 
 
 def _exhaustive_grid(
@@ -298,9 +275,9 @@ def _search_grid(
     """Reorders slices along each axis, then single nodes, until neither helps."""
     n = grid.size
     rng = np.random.default_rng(seed)
-    cost = partial(_grid_cost, links=links, successors=successors)
+    cost = partial(evaluate_grid, links=links, successors=successors)
     kicks = max(_MIN_KICKS, _KICK_BUDGET // n)
-    search = partial(_search_swaps, successors=successors, rng=rng, kicks=kicks)
+    search = partial(search_swaps, successors=successors, rng=rng, kicks=kicks)
     bound = bottleneck_lower_bound(np.minimum.reduce(links))
     axes = [axis for axis, size in enumerate(shape) if size > 1]
     while True:
@@ -328,50 +305,3 @@ def _sort_slices(
     order = best_ring(between.max(-1), between.sum(-1), noise, seed)
     rest = shape[:axis] + shape[axis + 1 :]
     return np.moveaxis(lines[order].reshape(size, *rest), 0, axis).ravel()
-
-
-def _search_swaps(
-    grid: np.ndarray,
-    links: PerAxis,
-    *,
-    successors: PerAxis,
-    rng: np.random.Generator,
-    kicks: int,
-) -> np.ndarray:
-    """Minimizes the sum by iterated local search: node swaps and random kicks."""
-    best = _improve_grid(grid, links, successors)
-    value = _grid_cost(best, links, successors).total
-    for _ in range(kicks):
-        kicked = best.copy()
-        chosen = rng.choice(best.size, _KICKED_NODES, replace=False)
-        kicked[chosen] = kicked[np.roll(chosen, 1)]
-        candidate = _improve_grid(kicked, links, successors)
-        candidate_value = _grid_cost(candidate, links, successors).total
-        if candidate_value < value - _MIN_IMPROVEMENT:
-            best = candidate
-            value = candidate_value
-    return best
-
-
-def _improve_grid(grid: np.ndarray, links: PerAxis, successors: PerAxis) -> np.ndarray:
-    grid = grid.copy()
-    cells = np.arange(grid.size)
-    predecessors = [np.argsort(after) for after in successors]
-    min_gain = max(map(rounding_tolerance, links))
-    while True:
-        # alone[a, d]: cost of putting node d into cell a while all others stay.
-        alone = np.zeros((grid.size, grid.size))
-        for edge, after, before in zip(links, successors, predecessors, strict=True):
-            alone += edge[grid[before]] + edge[:, grid[after]].T
-        placed = alone[:, grid]
-        # gain[a, b] is the change in cost if cells a and b swap, so negative is better.
-        gain = placed + placed.T - np.diag(placed)[:, None] - np.diag(placed)
-        for edge, after in zip(links, successors, strict=True):
-            # For neighbours, `placed` counts their link twice before and never after.
-            both = edge[grid, grid[after]] + edge[grid[after], grid]
-            gain[cells, after] += both
-            gain[after, cells] += both
-        a, b = np.unravel_index(int(gain.argmin()), gain.shape)
-        if gain[a, b] > -min_gain:
-            return grid
-        grid[[a, b]] = grid[[b, a]]
