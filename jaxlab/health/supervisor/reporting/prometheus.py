@@ -5,22 +5,18 @@ can serve the metrics.
 """
 
 import contextlib
-import hmac
-import ipaddress
 import json
-import socket
-import socketserver
 import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
-from wsgiref import simple_server
 
 from jaxlab.errors import UserError, format_missing_extra
 from jaxlab.health.types import Kind, Phase
 
+ADDRESS = "127.0.0.1"
 PREFIX = "jaxlab_health_"
 _GAUGES = {
     "step": "The highest completed training step.",
@@ -52,13 +48,6 @@ class DiagnosisCounter:
                         if row["event"] == "diagnosis":
                             self._counts[str(Kind(row["kind"]))] += 1
         return dict(self._counts)
-
-
-def _read_status(path: Path) -> Mapping[str, Any] | None:
-    with contextlib.suppress(OSError, ValueError):
-        status = json.loads(path.read_text())
-        return status if isinstance(status, dict) else None
-    return None
 
 
 def build_metrics(
@@ -128,87 +117,36 @@ class _Collector:
         diagnoses = self._counter.read()
         now = self._wall_clock()
         try:
-            return build_metrics(_read_status(self._status), diagnoses, now)
-        except KeyError, TypeError, ValueError:  # written by another jaxlab version
+            return build_metrics(json.loads(self._status.read_text()), diagnoses, now)
+        except OSError, KeyError, TypeError, ValueError:  # missing, or another version
             return build_metrics(None, diagnoses, now)
-
-
-class _Server(socketserver.ThreadingMixIn, simple_server.WSGIServer):
-    daemon_threads = True
-
-
-class _Handler(simple_server.WSGIRequestHandler):
-    timeout = 10  # seconds for a request
-
-    def log_message(self, format: str, *args: object) -> None:
-        """Disables the access log, since Prometheus scrapes every few seconds."""
-
-
-def _require_token(app: Callable[..., Any], token: str) -> Callable[..., Any]:
-    expected = f"Bearer {token}".encode("latin-1", "replace")
-
-    def checked(environ: dict[str, Any], start_response: Callable[..., Any]) -> Any:
-        received = environ.get("HTTP_AUTHORIZATION", "").encode("latin-1", "replace")
-        if token and not hmac.compare_digest(received, expected):
-            start_response("401 Unauthorized", [("WWW-Authenticate", "Bearer")])
-            return [b"the token is missing or wrong\n"]
-        return app(environ, start_response)
-
-    return checked
 
 
 @contextlib.contextmanager
 def serve(
-    folder: str | Path,
-    port: int = 0,
-    *,
-    address: str = "127.0.0.1",
-    token: str = "",
-    wall_clock: Callable[[], float] = time.time,
+    folder: str | Path, port: int = 0, *, wall_clock: Callable[[], float] = time.time
 ) -> Iterator[tuple[str, int]]:
-    """Serves a `health` folder over HTTP at /metrics; yields the address and port.
+    """Serves a `health` folder at /metrics on loopback; yields the address and port.
 
-    Port 0 picks a free one. Any address but loopback requires a `token`, which clients
-    send as `Authorization: Bearer TOKEN`. This is plain HTTP, so it is unencrypted: on
-    an untrusted network, keep the default address and put a TLS proxy in front.
+    Port 0 picks a free one. This is plain HTTP without a login, so other hosts need a
+    TLS proxy in front.
 
     Raises:
-        UserError: the extra is not installed, a required token is missing, or the
-            address cannot be bound.
+        UserError: the extra is not installed, or the port cannot be bound.
     """
     try:
-        from prometheus_client import CollectorRegistry, make_wsgi_app
+        from prometheus_client import CollectorRegistry, start_http_server
     except ImportError:
         raise UserError(format_missing_extra("Prometheus", "metrics")) from None
-    if not (_is_loopback(address) or token):
-        raise UserError(
-            f"{address} is not a loopback address: give a token, or use 127.0.0.1"
-        )
     registry = CollectorRegistry(auto_describe=False)
     registry.register(_Collector(Path(folder), wall_clock))  # pyright: ignore
-    # Compressing the response would cost more than computing it.
-    app = _require_token(make_wsgi_app(registry, disable_compression=True), token)
-
-    class Server(_Server):
-        address_family = socket.AF_INET6 if ":" in address else socket.AF_INET
-
     try:
-        server = simple_server.make_server(address, port, app, Server, _Handler)
+        server, thread = start_http_server(port, ADDRESS, registry)
     except (OSError, OverflowError) as error:
-        raise UserError(f"cannot serve at {address}:{port}: {error}") from error
-    thread = threading.Thread(target=server.serve_forever, args=(0.1,), daemon=True)
-    thread.start()
+        raise UserError(f"cannot serve at {ADDRESS}:{port}: {error}") from error
     try:
-        yield str(server.server_address[0]), server.server_port
+        yield ADDRESS, server.server_port
     finally:
         server.shutdown()
         thread.join()
         server.server_close()
-
-
-def _is_loopback(address: str) -> bool:
-    if address == "localhost":
-        return True
-    with contextlib.suppress(ValueError):
-        return ipaddress.ip_address(address).is_loopback
-    return False

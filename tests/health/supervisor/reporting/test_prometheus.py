@@ -23,12 +23,10 @@ from tests.support.waiting import PATIENCE_S
 DOWN = Downtime(1.5, 2.25, 0.5, 8.0)
 
 
-def scrape(endpoint, token=None):
+def scrape(endpoint):
     host, port = endpoint
-    host = f"[{host}]" if ":" in host else host
-    headers = {"Authorization": f"Bearer {token}"} if token else {}
-    request = urllib.request.Request(f"http://{host}:{port}/metrics", headers=headers)
-    with urllib.request.urlopen(request, timeout=PATIENCE_S) as response:
+    url = f"http://{host}:{port}/metrics"
+    with urllib.request.urlopen(url, timeout=PATIENCE_S) as response:
         text = response.read().decode()
     return {
         (sample.name, tuple(sorted(sample.labels.items()))): sample.value
@@ -109,21 +107,9 @@ def test_diagnoses_are_served_without_a_valid_status(tmp_path, status):
     assert {name for name, _ in samples} == {"jaxlab_health_diagnoses_total"}
 
 
-@pytest.mark.parametrize("address", ["0.0.0.0", "::", "10.1.2.3", "example.org"])
-def test_non_loopback_address_requires_a_token(tmp_path, address):
-    with pytest.raises(UserError, match=f"{address} is not a loopback address: give a"):
-        with prometheus.serve(tmp_path, address=address):
-            pass
-
-
-def test_token_is_required(tmp_path):
-    with prometheus.serve(tmp_path, address="0.0.0.0", token="sésame") as (_, port):
-        endpoint = "127.0.0.1", port
-        for wrong in (None, "open", "s\xe9sam"):
-            with pytest.raises(urllib.error.HTTPError, match="401") as rejection:
-                scrape(endpoint, wrong)
-            rejection.value.close()
-        assert scrape(endpoint, "sésame")
+def test_metrics_are_served_on_loopback_only(tmp_path):
+    with prometheus.serve(tmp_path) as (host, _):
+        assert host == "127.0.0.1"
 
 
 def test_port_is_released_and_a_busy_one_is_reported(tmp_path):
