@@ -206,6 +206,7 @@ def _dump(arguments: Sequence[str]) -> None:
 
 def _supervise(options: _All, command: list[str]) -> int:
     from jaxlab.health.supervisor.clock import AwakeClock
+    from jaxlab.health.supervisor.context import Settings
     from jaxlab.health.supervisor.membership import Roster
     from jaxlab.health.supervisor.node.launch import agent_launcher, load_or_create_keys
     from jaxlab.health.supervisor.reporting import prometheus
@@ -291,23 +292,21 @@ def _supervise(options: _All, command: list[str]) -> int:
             clock=clock,
             standby=options.standby,
         )
-        supervisor = Supervisor(
-            command,
-            roster,
-            folder,
-            event_log,
-            steer_config=dataclasses.replace(
+        settings = Settings(
+            steer=dataclasses.replace(
                 options.recovery,
                 sizes=options.sizes or options.recovery.sizes,
                 least=max(options.min_processes, options.recovery.least),
             ),
-            detect_config=options.detect,
-            plan_sizes=plan_sizes,
-            clock=clock,
+            detect=options.detect,
             grace=options.grace,
             watch_only=options.watch,
             profile=options.profile,
             timeout=options.timeout,
+            folder=folder,
+        )
+        supervisor = Supervisor(
+            command, roster, event_log, settings, clock=clock, plan_sizes=plan_sizes
         )
         stack.enter_context(_on_stop_signal(supervisor.stop))
         return supervisor.run(slots, options.connect_timeout)

@@ -7,7 +7,7 @@
 | "end"     | `End`                |          |                                 |
 | "kill"    | `Kill`               | "killed" | `Killed`                        |
 | "tell"    | `DiagnosticsRequest` | "told"   | `stack_report.DiagnosticsReply` |
-| "request" | `ProfileRequest`     | "looked" | `ProfileReply`                  |
+| "request" | `actions.Profile`    | "looked" | `ProfileReply`                  |
 | "probe"   | `ProbeRequest`       | "probed" | `ProbeReply`                    |
 | "test"    | `SlotTestRequest`    | "tested" | `SlotTestReply`                 |
 | "ping"    | `Ping`               |          |                                 |
@@ -87,7 +87,6 @@ class Kill(TypedDict):
 class Killed(TypedDict):
     """The reply to `Kill`, with a port for the next coordinator."""
 
-    generation: int
     port: int
 
 
@@ -100,17 +99,8 @@ class DiagnosticsRequest(TypedDict):
     native: NotRequired[bool]
 
 
-class ProfileRequest(TypedDict):
-    """A request to profile `steps` steps from `step` on."""
-
-    id: int
-    kind: str
-    step: int
-    steps: int
-
-
 class ProfileReply(TypedDict):
-    """Rank 0's reply to a `ProfileRequest`, which its agent forwards.
+    """Rank 0's reply to an `actions.Profile`, which its agent forwards.
 
     A "probe" returns `delay`. The other kinds return `busy`, `failed`, or the five
     arrays of `on_demand.ProfileTimes`, with `delay` if communication has slowed down.
@@ -193,6 +183,8 @@ class Pauses(TypedDict):
     """Whether a checkpoint holds progress that the step numbers do not show."""
     counts_from_zero: NotRequired[bool]
     """Whether the loop gives no step numbers, so that every attempt has the same."""
+    is_busy: NotRequired[bool]
+    """Whether the rank is in `Monitor.background_work`."""
 
 
 class ProcessStatus(TypedDict):
@@ -249,7 +241,6 @@ class WorkerReport(ProcessStatus, LoopStatus):
 class Report(TypedDict):
     """An agent's periodic report."""
 
-    host: str
     workers: list[WorkerReport]
     leaving: bool
     """Whether the host has been asked to stop."""

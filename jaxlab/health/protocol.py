@@ -15,7 +15,6 @@ from jaxlab.health.messages import LoopStatus, Pauses, ProcessStatus
 from jaxlab.health.types import (
     Diagnosis,
     JobStatus,
-    Kind,
     Phase,
     RankSample,
     Window,
@@ -180,6 +179,7 @@ def _parse_pauses(pauses: Pauses) -> Pauses:
         launches=_parse_int(pauses["launches"]),
         has_saved=bool(pauses.get("has_saved")),
         counts_from_zero=bool(pauses.get("counts_from_zero")),
+        is_busy=bool(pauses.get("is_busy")),
         lengths={str(name): [*map(_parse_float, x)] for name, x in lengths.items()},
     )
 
@@ -301,8 +301,6 @@ def find_first_killed(codes: Mapping[int, int]) -> tuple[int, ...]:
 
 def append_exit_status(diagnosis: Diagnosis, states: RankStates) -> Diagnosis:
     """Appends the ranks' exit codes or signals to the evidence of a crash."""
-    if diagnosis.kind != Kind.CRASH:
-        return diagnosis
     codes = {code for r in diagnosis.ranks if (code := states.get(r, {}).get("code"))}
     suffix = "".join(f", {format_exit_code(code)}" for code in sorted(codes))
     return diagnosis._replace(evidence=diagnosis.evidence + suffix)

@@ -523,8 +523,8 @@ def _evict_if_faster(
     config: SteerConfig,
     reason: str,
 ) -> Action:
-    remaining = next_members(job, ranks, now, config)
-    evictable = _evictable(job, ranks, now, config)
+    remaining = next_members(job, ranks, config)
+    evictable = _evictable(job, ranks, config)
     # This is the slowdown from running on fewer processes, if throughput is
     # proportional to their number. The straggler must cause a larger one.
     cost = len(job.members) / len(remaining) if evictable else float("inf")
@@ -583,17 +583,17 @@ def _restart_in_place(
     is_lasting = retries.is_relapse(job.retries, attempt) and not may_be_own
     if is_lasting or (config.crashes <= 1 and not attempt.is_program_error):
         return _restart_without(job, repeated, now, config, reason)
-    members = next_members(job, repeated, now, config)
+    members = next_members(job, repeated, config)
     if repeated and len(members) >= len(job.members):
         return job, Action("restart", reason, members)
     return _restart_without(job, (), now, config, reason)
 
 
 def _evictable(
-    job: Job, ranks: tuple[int, ...], now: float, config: SteerConfig
+    job: Job, ranks: tuple[int, ...], config: SteerConfig
 ) -> tuple[int, ...]:
     """Returns `ranks` if the job can run without them, else ()."""
-    remaining = next_members(job, ranks, now, config)
+    remaining = next_members(job, ranks, config)
     return ranks if len(remaining) >= max(config.least, 1) else ()
 
 
@@ -602,8 +602,8 @@ def _restart_without(
 ) -> tuple[Job, Action]:
     if not _may_evict(job, ranks, now, config):
         ranks = ()  # too many faulty slots: suspect the network, or the diagnoses
-    ranks = _evictable(job, ranks, now, config)
-    members = next_members(job, ranks, now, config)
+    ranks = _evictable(job, ranks, config)
+    members = next_members(job, ranks, config)
     if len(members) < config.least or not members:
         return job, Action("give_up", f"too few processes are left: {reason}")
     evicted = tuple(job.members[rank] for rank in ranks)
@@ -618,13 +618,12 @@ def _may_evict(
 
 
 def next_members(
-    job: Job, without: tuple[int, ...], now: float, config: SteerConfig
+    job: Job, without: tuple[int, ...], config: SteerConfig
 ) -> tuple[Slot, ...]:
     """Returns the next generation's slots, minus some ranks and trimmed to `sizes`.
 
     Evicted slots fill in only if lost hosts have left too few others to run at all.
     """
-    del now  # time alone readmits no slot
     excluded = {job.members[rank] for rank in without}
     slots = [slot for slot in (*job.members, *job.spares) if slot not in excluded]
     members = _select_usable(slots, job, config)

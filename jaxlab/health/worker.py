@@ -81,6 +81,14 @@ class Monitor:
         """
         return contextlib.nullcontext()
 
+    def background_work(self) -> contextlib.AbstractContextManager[Any]:
+        """Returns a context for one-time work that a thread does beside the steps.
+
+        Such work slows this rank down, so no step that overlaps it counts towards a
+        straggler or a slowdown. Hangs are detected as usual.
+        """
+        return contextlib.nullcontext()
+
     def wrap(self, step_fn: Callable[..., Any]) -> Callable[..., Any]:
         """Wraps `step_fn` so that each call is timed.
 
@@ -159,7 +167,21 @@ class _TimingMonitor(Monitor):
                 enter(observe_launches(hook_state, lambda *_: writer.count_launch()))
             yield
             if writer and name == "checkpoint" and self._timeline.has_hidden_progress:
-                writer.mark_saved()
+                writer.set("has_saved", True)
+
+    @contextlib.contextmanager
+    def background_work(self) -> Iterator[None]:
+        def count(change: int) -> None:
+            self._timeline.background_tasks += change
+            self._timeline.background_at = time.monotonic()
+            if self._pause_writer is not None:
+                self._pause_writer.set("is_busy", self._timeline.background_tasks > 0)
+
+        count(1)
+        try:
+            yield
+        finally:
+            count(-1)
 
     def wrap(self, step_fn: Callable[..., Any]) -> Callable[..., Any]:
         timed = functools.partial(self._timeline.attach().time_call, step_fn)
@@ -194,7 +216,8 @@ class _TimingMonitor(Monitor):
     def _report_numbering(self) -> None:
         """Tells the supervisor whether the step numbers show the job's progress."""
         if self._pause_writer is not None:
-            self._pause_writer.set_numbering(not self._timeline.has_step_numbers)
+            is_counted = not self._timeline.has_step_numbers
+            self._pause_writer.set("counts_from_zero", is_counted)
 
     def _make_profiler(self) -> "OnDemandProfiler | None":
         if (recorder := self._recorder) is None:

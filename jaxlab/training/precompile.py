@@ -46,12 +46,15 @@ def precompile_fallbacks(program: Program, health: Monitor) -> Iterator[StepFn]:
     calls = itertools.count(1)
     threads = []
 
+    def compile_all(batch_spec: chex.ArrayTree) -> None:
+        with health.background_work():  # only some ranks compile, and look slow
+            _compile_all(program, sizes, batch_spec, stopped)
+
     def step(state: State, batch: Batch) -> tuple[State, dict[str, jax.Array]]:
         if next(calls) == 2:  # this job's own step is compiled by now
             batch_spec = jax.tree.map(lambda x: (x.dtype, x.shape[2]), batch)
-            arguments = (program, sizes, batch_spec, stopped)
             threads.append(
-                threading.Thread(target=_compile_all, args=arguments, daemon=True)
+                threading.Thread(target=compile_all, args=(batch_spec,), daemon=True)
             )
             threads[0].start()
         return program.step(state, batch)

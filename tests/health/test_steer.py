@@ -141,8 +141,8 @@ def test_evicted_slot_returns_by_readmission_and_not_by_time():
     config = at_once(readmit_after=100.0)
     job, action = decide_repeatedly(diagnose(Kind.FROZEN, (3,)), config=config)
     job = apply_restart(job, action, 2.0, 10)
-    assert SLOTS[3] not in next_members(job, (), 1e9, config)
-    assert SLOTS[3] in next_members(readmit(job, SLOTS[3]), (), 102.0, config)
+    assert SLOTS[3] not in next_members(job, (), config)
+    assert SLOTS[3] in next_members(readmit(job, SLOTS[3]), (), config)
 
 
 @pytest.mark.parametrize(

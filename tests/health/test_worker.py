@@ -1,5 +1,6 @@
 """Tests `monitor()` with and without a supervisor."""
 
+import contextlib
 import copy
 import gc
 import inspect
@@ -11,6 +12,7 @@ import subprocess
 import sys
 import textwrap
 import threading
+import time
 
 import jax
 import numpy as np
@@ -18,6 +20,7 @@ import pytest
 
 from jaxlab.errors import UserError
 from jaxlab.health.measurement import on_demand
+from jaxlab.health.measurement.pause_file import read_pauses
 from jaxlab.health.measurement.status_file import read_status_file
 from jaxlab.health.types import Phase
 from jaxlab.health.worker import monitor
@@ -337,3 +340,23 @@ for _ in range(30):
     steps = [step for line in lines for step in line["steps"]]
     assert min(steps) >= 100
     assert max(steps) == 129 or code
+
+
+def test_background_work_is_reported_until_the_last_block_ends(status_path):
+    with monitor() as health:
+        with health.background_work():
+            with health.background_work():
+                pass
+            assert read_pauses(status_path)["is_busy"]
+        assert not read_pauses(status_path)["is_busy"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_declared", [False, True])
+def test_steps_beside_background_work_are_not_judged(is_declared, no_supervisor):
+    with monitor(profile="never") as health:
+        step_fn = health.wrap(lambda: None)
+        with health.background_work() if is_declared else contextlib.nullcontext():
+            for _ in health.iterate(time.sleep(0.1) for _ in range(35)):
+                step_fn()
+    assert bool(health.findings) != is_declared

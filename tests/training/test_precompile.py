@@ -10,6 +10,7 @@ import pytest
 
 from jaxlab.config import Checkpoint, Evaluate, MeshShape, Run
 from jaxlab.errors import ConfigError
+from jaxlab.health.measurement.pause_file import read_pauses
 from jaxlab.training.elastic import feasible_meshes, same_batch_flags
 from jaxlab.training.inputs.checks import check_batch_size
 from tests.core.support.pair import PAIR_FILE, Pair
@@ -42,6 +43,9 @@ def test_smaller_job_finds_its_step_in_the_cache(tmp_path, monkeypatch):
         pair.append(launch(run, "--code", PAIR_FILE, *flags, devices=1))
     results = [finish(process) for process in pair]
     assert [code for code, *_ in results] == [0, 0], results
+    # Only rank 0 has compiled for long, but both have declared the work, and its end.
+    for i in range(2):
+        assert read_pauses(tmp_path / f"{i}.board")["is_busy"] is False
     before = entries(tmp_path)
     monkeypatch.delenv("JAXLAB_HEALTH_BOARD")
     single_run = dataclasses.replace(run, out=str(tmp_path / "alone"))

@@ -300,7 +300,7 @@ def run_decisions(job: Hosts, settings: Settings, memory: Memory) -> Iterator[St
         steer=dataclasses.replace(settings.steer, sizes=job.sizes)
     )
     slots = tuple(Slot(host, 0) for host in job.hosts)
-    members = steer.next_members(Job(slots), (), job.now, settings.steer)
+    members = steer.next_members(Job(slots), (), settings.steer)
     state = init_state(settings, Job(members, slots[len(members) :]), memory, job.now)
     job.execute(actions.Launch(state.job, None), 0)
     is_due = False

@@ -178,6 +178,7 @@ def _save(path: Path, rank: int, **arrays: Any) -> None:
 def supervise(spec: dict[str, Any]) -> int:
     """Runs the supervisor on the head node until it is signalled."""
     from jaxlab.health.steer import SteerConfig
+    from jaxlab.health.supervisor.context import Settings
     from jaxlab.health.supervisor.membership import Roster
     from jaxlab.health.supervisor.reporting.event_log import EventLog
     from jaxlab.health.supervisor.supervisor import Supervisor
@@ -208,14 +209,8 @@ def supervise(spec: dict[str, Any]) -> int:
         steering = SteerConfig(
             sizes=sizes, evict_after=policy.evict_after, **policy.limits
         )
-        supervisor = Supervisor(
-            spec["command"],
-            roster,
-            folder,
-            event_log,
-            steer_config=steering,
-            profile=policy.profile,
-        )
+        settings = Settings(steering, profile=policy.profile, folder=folder)
+        supervisor = Supervisor(spec["command"], roster, event_log, settings)
         return supervisor.run({name: 1 for name in spec["hosts"]})
     return 1
 

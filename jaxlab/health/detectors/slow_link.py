@@ -192,10 +192,7 @@ def find_slow_cells(delay: np.ndarray) -> np.ndarray:
     return slow
 
 
-def classify_hang(
-    delay: np.ndarray,
-    cfg: DetectConfig = DetectConfig(),  # noqa: B008  (frozen)
-) -> Diagnosis:
+def classify_hang(delay: np.ndarray) -> Diagnosis:
     """Finds the links that block a hung collective: COMM_HANG, HEALTHY or UNKNOWN.
 
     `delay` is as for `classify_matrix`. Slow links are reported only if none is
@@ -204,7 +201,7 @@ def classify_hang(
     finite = np.isfinite(delay)
     if np.isinf(delay).any() and finite.any():
         delay = np.where(finite, np.median(delay[finite]), delay)
-    diagnosis = classify_matrix(delay, cfg)
+    diagnosis = classify_matrix(delay)
     if diagnosis.kind == Kind.COMM_SLOW:
         diagnosis = diagnosis._replace(kind=Kind.COMM_HANG)
     return diagnosis

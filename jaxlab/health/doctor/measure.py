@@ -1,5 +1,6 @@
 """Measures a job's devices and links. All processes call these functions together."""
 
+import contextlib
 import ipaddress
 import math
 import secrets
@@ -12,7 +13,8 @@ import numpy as np
 
 from jaxlab.health.doctor.report import DeviceRate
 from jaxlab.health.measurement import link_probe
-from jaxlab.health.measurement.socket_probe import Address, tcp_listener, tcp_probe
+from jaxlab.health.measurement.on_demand import make_process_mesh
+from jaxlab.health.measurement.socket_probe import Address, Listener, tcp_probe
 from jaxlab.system.coordination import all_gather, get_coordinator_host
 
 MATMUL_SECONDS = 1.0
@@ -79,7 +81,7 @@ def find_dead_links() -> np.ndarray:
     loopback = [ipaddress.ip_address(address).is_loopback for address in addresses]
     if loopback[rank] and not all(loopback):
         own = "::" if ":" in addresses[loopback.index(False)] else "0.0.0.0"
-    with tcp_listener(token, own) as listener:
+    with contextlib.closing(Listener(token, own)) as listener:
         ports = all_gather("doctor/ports", listener.address[1])
         peers = [
             (coordinator if loopback[i] and not loopback[rank] else addresses[i], port)
@@ -119,9 +121,9 @@ def _find_unreachable(
 
 def measure_links(nbytes: int, group: int) -> np.ndarray:
     """Returns the delays between ranks, by `ppermute_probe` on `sampled_schedule`."""
-    first = {device.process_index: device for device in reversed(jax.devices())}
-    if len(first) == 1:
+    n = jax.process_count()
+    if n == 1:
         return np.full((1, 1), np.nan)
-    mesh = jax.sharding.Mesh(np.array([first[i] for i in sorted(first)]), ("rank",))
-    rounds = link_probe.sampled_schedule(len(first), group)
+    mesh = make_process_mesh()
+    rounds = link_probe.sampled_schedule(n, group)
     return link_probe.ppermute_probe(mesh, nbytes, rounds=rounds)

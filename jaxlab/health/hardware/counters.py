@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-from jaxlab.health.hardware.events import OOM_KIND, HardwareEvent, Verdict
+from jaxlab.health.hardware.events import OOM_KIND, HardwareEvent, Rule
 
 ROOT = Path("/")
 ERROR_THRESHOLD = 100
@@ -28,23 +28,16 @@ class Counter(NamedTuple):
     """The kernel's name for it."""
 
 
-class Rule(NamedTuple):
-    """The event to report when a counter increases by at least `min_increase`."""
-
-    kind: str
-    min_increase: int
-    verdict: Verdict
-    text: str
-
-
-_link_errors = functools.partial(Rule, "link errors", ERROR_THRESHOLD, "slowed")
+_link_errors = functools.partial(
+    Rule, "link errors", "slowed", min_increase=ERROR_THRESHOLD
+)
 RULES = {
     "oom_kill": Rule(
-        OOM_KIND, 1, "failed", "the kernel killed a process of the job: out of memory"
+        OOM_KIND, "failed", "the kernel killed a process of the job: out of memory", 1
     ),
-    "down": Rule("port down", 1, "failed", "{} is down"),
-    "link_downed": Rule("link lost", 1, "failed", "{} lost its link"),
-    "carrier_down_count": Rule("link lost", 1, "failed", "{} lost its link"),
+    "down": Rule("port down", "failed", "{} is down", 1),
+    "link_downed": Rule("link lost", "failed", "{} lost its link", 1),
+    "carrier_down_count": Rule("link lost", "failed", "{} lost its link", 1),
     "symbol_error": _link_errors("{} has symbol errors"),
     "port_rcv_errors": _link_errors("{} receives corrupt data"),
     "rx_errors": _link_errors("{} receives corrupt data"),

@@ -27,6 +27,15 @@ class HardwareEvent(NamedTuple):
     """The affected GPU's PCI address; `listener.assign_slot` then completes `text`."""
 
 
+class Rule(NamedTuple):
+    """The event for a counter that has risen by `min_increase`, or else is nonzero."""
+
+    kind: str
+    verdict: Verdict
+    text: str
+    min_increase: int = 0
+
+
 def parse_event(row: Mapping[str, Any]) -> HardwareEvent:
     """Parses a reported event; raises KeyError, TypeError or ValueError if invalid."""
     slot = row.get("slot")

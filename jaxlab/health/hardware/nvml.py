@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 import pynvml
 
-from jaxlab.health.hardware.events import HardwareEvent, Verdict
+from jaxlab.health.hardware.events import HardwareEvent, Rule
 from jaxlab.health.hardware.xid import RESET_ACTIONS, xid_event
 
 LIBRARY = "libnvidia-ml.so.1"
@@ -24,15 +24,6 @@ POLL_PERIOD_S = 10.0
 IDLE_REASON = 0x1  # GpuIdle
 THERMAL_REASONS = 0x60  # SwThermalSlowdown and HwThermalSlowdown
 HARDWARE_REASONS = 0x88  # HwSlowdown and HwPowerBrakeSlowdown
-
-
-class Rule(NamedTuple):
-    """The event for a field that is nonzero or, with `min_increase`, has increased."""
-
-    kind: str
-    verdict: Verdict
-    text: str
-    min_increase: int = 0
 
 
 _MEMBER_BY_TYPE = {

@@ -43,14 +43,14 @@ def all_pairs_schedule(n: int) -> list[Round]:
     return [r for r in rounds if r]
 
 
-def sampled_schedule(n: int, group: int, representative: int = 0) -> list[Round]:
+def sampled_schedule(n: int, group: int) -> list[Round]:
     """Returns a shorter schedule: all pairs within groups, representatives across.
 
     The n ranks form consecutive groups of `group`, such as racks; the last may be
-    smaller. `representative` indexes the rank in each that is paired with other groups;
-    vary it to sample different links. There are about 2 (group + n / group) rounds,
-    fewest near group = sqrt(n): 252 for 4096 ranks in groups of 64, where all pairs
-    would take 8190. Raises ValueError if n or group is below 1.
+    smaller. The first rank of each is paired with the other groups. There are about
+    2 (group + n / group) rounds, fewest near group = sqrt(n): 252 for 4096 ranks in
+    groups of 64, where all pairs would take 8190. Raises ValueError if n or group is
+    below 1.
     """
     if group < 1:
         raise ValueError(f"group is {group}; it must be at least 1")
@@ -59,7 +59,7 @@ def sampled_schedule(n: int, group: int, representative: int = 0) -> list[Round]
     for members in groups:
         for k, pairs in enumerate(all_pairs_schedule(len(members))):
             rounds.setdefault(k, []).extend((members[i], members[j]) for i, j in pairs)
-    representatives = [members[representative % len(members)] for members in groups]
+    representatives = [members[0] for members in groups]
     between = [
         tuple((representatives[i], representatives[j]) for i, j in pairs)
         for pairs in all_pairs_schedule(max(len(groups), 1))
@@ -115,9 +115,7 @@ def _gather_delays(
     for (device, j), value in seconds.items():
         cell = own.index(rank_of[device]), j
         rows[cell] = np.fmax(rows[cell], value)
-    gathered = rows[None]
-    if jax.process_count() > 1:
-        gathered = multihost_utils.process_allgather(rows.astype(np.float32))
+    gathered = multihost_utils.process_allgather(rows.astype(np.float32))
     delay = np.full((n, n), np.nan)
     for process, ranks in sources.items():
         delay[ranks] = np.fmax(delay[ranks], gathered[process][: len(ranks)])

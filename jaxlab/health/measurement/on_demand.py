@@ -131,14 +131,8 @@ class OnDemandProfiler:
                 measured.pure_comm,
                 paused=all_paused[None].astype(float),
             )
-            reply = ProfileReply(
-                id=self._active["id"],
-                step=times.step.tolist(),
-                wait=times.wait.tolist(),
-                local=times.local.tolist(),
-                pure_comm=times.pure_comm.tolist(),
-                paused=times.paused.tolist(),
-            )
+            lists: Any = {name: x.tolist() for name, x in times._asdict().items()}
+            reply = ProfileReply(id=self._active["id"], **lists)
             if self._active["kind"] == "learn":
                 self._reference = times
                 ppermute_probe(make_process_mesh(), reps=1, retries=0)  # compiles

@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Literal
 
 from jaxlab.health.messages import Pauses
 from jaxlab.system.files import write_bytes
@@ -33,10 +34,8 @@ class PauseWriter:
         self._path = Path(f"{status_path}{PAUSES_SUFFIX}")
         self._lock = threading.RLock()
         self._open_names: list[str] = []
-        self._launches = 0
-        self._has_saved = False
-        self._counts_from_zero = False
-        self._lengths: dict[str, list[float]] = {}
+        self._pauses = Pauses(name="", launches=0, lengths={}, has_saved=False)
+        self._pauses["counts_from_zero"] = False
         self._written_at = -math.inf
 
     @contextlib.contextmanager
@@ -60,39 +59,30 @@ class PauseWriter:
     def count_launch(self) -> None:
         """Records that the current pause has launched a computation."""
         with self._lock:
-            self._launches += 1
+            self._pauses["launches"] += 1
             if time.monotonic() - self._written_at >= LAUNCH_PERIOD_S:
                 self._write()
 
-    def mark_saved(self) -> None:
-        """Sets `Pauses.has_saved`, which is written when the current pause ends."""
-        self._has_saved = True
-
-    def set_numbering(self, counts_from_zero: bool) -> None:
-        """Sets `Pauses.counts_from_zero`, and writes it if it has changed."""
-        if counts_from_zero != self._counts_from_zero:
+    def set(
+        self, flag: Literal["has_saved", "counts_from_zero", "is_busy"], value: bool
+    ) -> None:
+        """Sets a flag of `Pauses`, and writes it if it has changed."""
+        if value != self._pauses.get(flag, False):
             with self._lock:
-                self._counts_from_zero = counts_from_zero
+                self._pauses[flag] = value
                 self._write()
 
     def _add_length(self, name: str, seconds: float) -> None:
-        lengths = [*self._lengths.pop(name, []), round(seconds, 3)]
-        self._lengths[name] = lengths[-NUM_LENGTHS:]
-        if len(self._lengths) > MAX_NAMES:
-            del self._lengths[next(iter(self._lengths))]  # the least recent
+        by_name = self._pauses["lengths"]
+        by_name[name] = [*by_name.pop(name, []), round(seconds, 3)][-NUM_LENGTHS:]
+        if len(by_name) > MAX_NAMES:
+            del by_name[next(iter(by_name))]  # the least recent
 
     def _write(self) -> None:
-        name = self._open_names[-1] if self._open_names else ""
-        pauses = Pauses(
-            name=name,
-            launches=self._launches,
-            lengths=self._lengths,
-            has_saved=self._has_saved,
-            counts_from_zero=self._counts_from_zero,
-        )
+        self._pauses["name"] = self._open_names[-1] if self._open_names else ""
         self._written_at = time.monotonic()
         with contextlib.suppress(OSError):  # a full disk must not fail the program
-            write_bytes(self._path, json.dumps(pauses).encode(), sync=False)
+            write_bytes(self._path, json.dumps(self._pauses).encode(), sync=False)
 
 
 def read_pauses(status_path: Path) -> Pauses | None:

@@ -33,10 +33,9 @@ from typing import Any, NamedTuple
 import chex
 import jax
 import numpy as np
-from jax.experimental import multihost_utils
+from jax.experimental.multihost_utils import process_allgather
 
 from jaxlab.health._compat import make_profile_options
-from jaxlab.health.types import Window
 
 _stats_type: type | None = None
 # Instructions are named after HLO operations or, under shard_map, JAX primitives.
@@ -81,19 +80,6 @@ class CollectiveTimes(NamedTuple):
     ops: tuple[str, ...]
     devices: np.ndarray  # [n], ids
     processes: np.ndarray  # [n], process index of each device
-
-    def window(self, first: int = 0) -> Window:
-        """Converts to a `Window` that starts at step `first`, with one rank per device.
-
-        `Window.wait` is the whole time in collectives, which is `total` here.
-        """
-        return Window(
-            local=self.local,
-            wait=self.total,
-            pure_comm=self.pure_comm,
-            step=np.median(self.step, axis=1),
-            number=np.arange(first, first + len(self.step)),
-        )
 
     def per_process(self) -> CollectiveTimes:
         """Keeps one device of each process: the one that waited least."""
@@ -314,7 +300,7 @@ def collective_times(
     checksum = zlib.crc32(" ".join(names).encode()) & 0x7FFFFFFF
     # Gather first, so that all processes fail together and none waits forever.
     local = [max(steps, 0), len(by_device), len(names), checksum]
-    summary = _gather(np.array(local, np.int32))
+    summary = process_allgather(np.array(local, np.int32))
     if (summary[:, 0] < 1).any() or not summary[:, 1:3].all():
         raise ValueError(
             f"process {int(np.argmin(summary[:, :3].min(axis=1)))} has under two runs "
@@ -334,18 +320,11 @@ def collective_times(
         for t, (before, run) in enumerate(zip(last, last[1:], strict=False)):
             spent_by = [run.seconds.get(name, 0.0) for name in names]
             durations[t, column] = [run.end - before.end, run.barrier, *spent_by]
-    all_durations = _gather(durations).astype(np.float64)
-    devices = _gather(np.array(ids, np.int32))
+    all_durations = process_allgather(durations).astype(np.float64)
+    devices = process_allgather(np.array(ids, np.int32))
     by_process = np.concatenate(list(all_durations), axis=1)
     processes = np.repeat(np.arange(len(devices)), devices.shape[1])
     return _summarize(by_process, tuple(names), devices.ravel(), processes)
-
-
-def _gather(x: np.ndarray) -> np.ndarray:
-    """Gathers an array from all processes: [process, ...]."""
-    if jax.process_count() == 1:
-        return x[None]
-    return np.asarray(multihost_utils.process_allgather(x))
 
 
 def _summarize(

@@ -38,22 +38,12 @@ import jax
 
 from jaxlab.health.measurement.status_file import (
     MAX_RING_SIZE,
-    RankState,
     State,
     create_status_file,
-    read_status_file,
     write_sample,
     write_state,
 )
 from jaxlab.health.types import Phase, RankSample
-
-__all__ = [
-    "RankState",
-    "Recorder",
-    "instrument",
-    "read_status_file",
-    "watch",
-]
 
 PAUSE_THRESHOLD_S = 0.05
 """A heartbeat that is late by more seconds than this counts as a pause. At 0.025,

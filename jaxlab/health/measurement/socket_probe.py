@@ -50,12 +50,6 @@ class Listener:
         )
         self._thread.start()
 
-    def __enter__(self) -> Listener:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
     def close(self) -> None:
         """Stops listening."""
         self._stop.set()
@@ -79,11 +73,6 @@ class Listener:
                 _serve_client(sock, self._token)
         finally:
             self._capacity.release()
-
-
-def tcp_listener(token: bytes, host: str = "127.0.0.1", port: int = 0) -> Listener:
-    """Starts the server side of `tcp_probe`; see `Listener`."""
-    return Listener(token, host, port)
 
 
 def tcp_probe(

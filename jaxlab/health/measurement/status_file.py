@@ -6,11 +6,9 @@ slot, with a sequence number and a checksum, and a reader takes the newest valid
 So readers never block, and a writer that is killed mid-write leaves its previous state.
 """
 
-import contextlib
 import mmap
 import os
 import struct
-import tempfile
 import time
 import zlib
 from pathlib import Path
@@ -18,6 +16,7 @@ from typing import NamedTuple
 
 from jaxlab.errors import UserError
 from jaxlab.health.types import Phase, RankSample
+from jaxlab.system.files import write_bytes
 from jaxlab.system.process import read_state
 
 MAGIC = b"JLBOARD\n"
@@ -79,10 +78,9 @@ def _pack_with_crc(layout: struct.Struct, *values: object) -> bytes:
 def _write_with_crc(
     mapped: mmap.mmap, offset: int, layout: struct.Struct, *values: object
 ) -> None:
-    """Writes the values and then their checksum, so that a torn write is invalid."""
-    end = offset + layout.size
-    layout.pack_into(mapped, offset, *values)
-    _CRC.pack_into(mapped, end, zlib.crc32(mapped[offset:end]))
+    """Writes the values with their checksum, so that a torn write is invalid."""
+    data = _pack_with_crc(layout, *values)
+    mapped[offset : offset + len(data)] = data
 
 
 def _unpack_with_crc(layout: struct.Struct, data: bytes) -> tuple | None:
@@ -122,25 +120,15 @@ def create_status_file(path: Path, rank: int, ring: int) -> mmap.mmap:
     header = _pack_with_crc(_HEADER, MAGIC, VERSION, rank, pid, ring, started)
     blank = header.ljust(_RING_OFFSET + ring * _STRIDE, b"\0")
     try:
-        handle, temporary = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
-        try:
-            # Not sparse: on a full disk, a later write to a hole would raise SIGBUS.
-            with os.fdopen(handle, "r+b") as file:
-                file.write(blank)
-                file.flush()
-                mapped = mmap.mmap(file.fileno(), len(blank))
-            os.chmod(temporary, 0o644)
-            os.replace(temporary, path)
-        except BaseException:
-            with contextlib.suppress(FileNotFoundError):
-                os.unlink(temporary)
-            raise
+        # Not sparse: on a full disk, a later write to a hole would raise SIGBUS.
+        write_bytes(path, blank, sync=False)
+        with open(path, "r+b") as file:
+            return mmap.mmap(file.fileno(), len(blank))
     except OSError as error:
         raise UserError(
             f"cannot write the status file {path}: {error.strerror}; "
             "choose another folder"
         ) from error
-    return mapped
 
 
 def _parse_header(path: Path, head: bytes) -> tuple[int, int, int, int]:

@@ -66,6 +66,8 @@ class RankStep(NamedTuple):
     """The seconds and the function of its longest compilation."""
     work: Mapping[str, float] = {}
     """Seconds by cause that the host worked for this step; see `split_work`."""
+    is_busy: bool = False
+    """Whether `Monitor.background_work` may have slowed it down."""
 
 
 class Sweep(NamedTuple):

@@ -215,6 +215,8 @@ class Reporter:
         self._sweep, causes = accounting.split_steps(sweep, events, ends)
         work = self._split_work(steps, events)
         offset = time.time() - time.monotonic()
+        is_busy = self._timeline.background_tasks > 0
+        busy_until = math.inf if is_busy else self._timeline.background_at
         losses = [math.nan] * len(steps)
         with self._log_failure("read the loss"):
             losses = [_read_loss(step.loss) for step in steps]
@@ -227,6 +229,7 @@ class Reporter:
                 loss=losses[t],
                 compiled=step.compiled,
                 work=work[t],
+                is_busy=step.begin < busy_until,
             )
             for t, step in enumerate(steps)
         ]
@@ -256,7 +259,11 @@ class Reporter:
             findings += self._read_profiles(times, steps)
             if self._waits is not None:
                 self._waits, times = slow_device.apply_waits(self._waits, times)
-            self._detectors, new = update_findings(self._detectors, times, interval=0.0)
+            # A step of unknown length is not judged, but its loss is.
+            busy_nt = [[x is not None and x.is_busy for x in own] for own in steps]
+            seconds_t = np.where(np.any(busy_nt, axis=0), np.nan, times.seconds)
+            known = times._replace(seconds=seconds_t)
+            self._detectors, new = update_findings(self._detectors, known, interval=0.0)
             findings += map(self._name_function, new)
         for name, x_tn in (times.causes or {}).items():
             self._seconds[name] += float(np.nanmean(x_tn, 1)[not self._count :].sum())

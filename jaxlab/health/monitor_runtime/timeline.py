@@ -88,6 +88,9 @@ class Timeline(StepTimer):
         self.uses_jax = False
         self.first_step = 0
         """The number of the first step, if the loop gives none."""
+        self.background_tasks = 0
+        self.background_at = -math.inf
+        """When a block of `Monitor.background_work` last began or ended."""
         self._step: Step | None = None
         self._first_fn: object = None
         self._numbered = False

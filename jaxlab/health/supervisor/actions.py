@@ -24,9 +24,6 @@ class ReadStats:
 class ReadStacks:
     """Reads the same, and each rank's Python stacks."""
 
-    number: int = 0
-    """Distinguishes a repetition from the first reading."""
-
 
 @dataclass(frozen=True)
 class ProbeLinks:

@@ -24,17 +24,21 @@ Reports = Mapping[int, RankDiagnostics]
 
 
 class Settings(NamedTuple):
-    """The options of a job; `Supervisor` explains them."""
+    """The options of a job."""
 
     steer: SteerConfig = SteerConfig()
     detect: DetectConfig = DetectConfig()
     grace: float = 20.0
+    """The seconds that workers get to checkpoint when they must stop."""
     gather: float = 60.0
     timeout: float = math.inf
+    """If finite, a hang is ended after exactly so many seconds without a step."""
     watch_only: bool = False
+    """Whether to report faults without acting."""
     profile: bool = False
+    """Whether to allow profiles and link probes inside the program."""
     folder: Path = Path()
-    """The health folder, whose files the messages name."""
+    """The health folder, which gets `job.json` and the stack reports."""
     workdir: str = ""
     """The program's folder, to distinguish its source files from libraries."""
 
@@ -68,9 +72,9 @@ class Context:
         """Returns the ranks' log tails and counters."""
         return self.get_reply(actions.ReadStats(delay)) or {}
 
-    def read_stacks(self, number: int = 0) -> Reports:
+    def read_stacks(self) -> Reports:
         """Returns the same, with their stacks."""
-        return self.get_reply(actions.ReadStacks(number)) or {}
+        return self.get_reply(actions.ReadStacks()) or {}
 
     def probe_links(self, slots: tuple[Slot, ...] = (), number: int = 0) -> np.ndarray:
         """Returns float64[n, n] seconds between hosts; see `Roster.probe_links`."""

@@ -176,8 +176,7 @@ def read_status(detectors: Detectors, context: Context) -> tuple[Detectors, JobS
         detectors.paused_until, context.ranks.build_status(now), context
     )
     if debugger.is_debugging(paused_until, now):
-        stragglers = straggler.init_slow(len(status.alive), context.settings.detect)
-        detectors = detectors._replace(stragglers=stragglers)
+        detectors = detectors._replace(stragglers=straggler.SlowState())
     first_exit, alive = exits.mask_first_exits(
         detectors.first_exit, status.alive, context.ranks.states, now
     )
@@ -372,6 +371,12 @@ def _detect_stragglers(
     detectors: Detectors, job: Job, window: Window, context: Context
 ) -> tuple[Detectors, Diagnosis]:
     config = context.settings.detect
+    states = context.ranks.states.values()
+    if any(x["pauses"].get("is_busy") for x in states if "pauses" in x):
+        # These steps set the hang timeout, but show nothing about the hosts' speed.
+        baseline = update_baseline(detectors.baseline, window)
+        afresh = detectors._replace(stragglers=straggler.SlowState(), baseline=baseline)
+        return afresh, Diagnosis(Kind.HEALTHY)
     stragglers, diagnosis = straggler.update_slow(
         detectors.stragglers,
         _discount_workload(window, job),

@@ -5,7 +5,6 @@ import time
 from pathlib import Path
 
 from jaxlab.errors import UserError
-from jaxlab.system.files import write_text
 
 REPORT_DIR = "stacks"
 """The folder of stack reports."""
@@ -13,13 +12,6 @@ DUMP_REQUEST_FILE = "wanted"
 """In that folder, the file that requests a report."""
 DUMP_FILE = "now.txt"
 """In that folder, the requested report."""
-
-
-def write_report(folder: Path, name: str, text: str) -> None:
-    """Writes a stack report, unless the disk is full."""
-    with contextlib.suppress(OSError):
-        (folder / REPORT_DIR).mkdir(exist_ok=True)
-        write_text(folder / REPORT_DIR / name, text)
 
 
 def pop_request(folder: Path) -> bool:

@@ -179,7 +179,7 @@ def evict_broken_slots(
     )
     excluded = broken.union(action.evict)
     ranks = tuple(rank for rank, slot in enumerate(job.members) if slot in excluded)
-    members = next_members(usable, ranks, now, config)
+    members = next_members(usable, ranks, config)
     if len(members) < max(config.least, 1):
         return job, action
     all_slots = set(job.members).union(job.spares)

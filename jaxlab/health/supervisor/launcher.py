@@ -10,11 +10,11 @@ import importlib.metadata
 import json
 import re
 from collections.abc import Callable, Mapping, Sequence
-from pathlib import Path
 
 from jaxlab.errors import UserError
 from jaxlab.health import protocol, steer
-from jaxlab.health.steer import Job, Slot, SteerConfig
+from jaxlab.health.steer import Job, Slot
+from jaxlab.health.supervisor.context import Settings
 from jaxlab.health.supervisor.membership import Roster
 from jaxlab.health.supervisor.reporting.event_log import EventLog
 from jaxlab.health.types import format_list
@@ -27,6 +27,7 @@ NUM_PRECOMPILED_SIZES = 2
 """Number of smaller process counts for which a job compiles ahead of time."""
 JOB_FILE = "job.json"
 CACHE_DIR = "xla"
+PlanSizes = Callable[[SlotDevices], Mapping[int, Sequence[str]]]
 
 
 class Launcher:
@@ -36,23 +37,20 @@ class Launcher:
         self,
         command: Sequence[str],
         roster: Roster,
-        folder: Path,
         event_log: EventLog,
-        config: SteerConfig,
-        extra_args: Callable[[int], Sequence[str]],
-        plan_sizes: Callable[[SlotDevices], Mapping[int, Sequence[str]]] | None,
-        watch_only: bool,
+        settings: Settings,
+        plan_sizes: PlanSizes | None,
     ) -> None:
-        self.config = config
+        self.config = settings.steer
         """The thresholds; after `connect`, with the sizes that the command supports."""
         self._command = list(command)
         self._roster = roster
-        self._folder = folder.resolve()
-        self._job_file = folder / JOB_FILE
+        self._folder = settings.folder.resolve()
+        self._job_file = self._folder / JOB_FILE
         self._event_log = event_log
-        self._extra_args = extra_args
         self._plan_sizes = plan_sizes
-        self._watch_only = watch_only
+        self._plan: Mapping[int, Sequence[str]] = {}
+        self._watch_only = settings.watch_only
         self._hosts: Mapping[str, int] = {}
         self._first_generation = 0
 
@@ -78,10 +76,10 @@ class Launcher:
         )
         return job
 
-    def plan_job(self, now: float) -> Job:
+    def plan_job(self) -> Job:
         """Returns a job on the connected hosts; raises `UserError` if too few."""
         slots = self.list_slots()
-        members = steer.next_members(Job(slots), (), now, self.config)
+        members = steer.next_members(Job(slots), (), self.config)
         if not members:
             raise UserError(
                 f"{len(slots)} slots are too few for any of the job's --sizes, which "
@@ -98,7 +96,7 @@ class Launcher:
     def launch(self, job: Job, reason: str | None, elapsed: float, step: int) -> None:
         """Starts a generation, `elapsed` seconds into the job."""
         n = len(job.members)
-        args = list(self._extra_args(n))
+        args = list(self._plan.get(n, ()))
         env = {FALLBACK_SIZES_ENV: json.dumps(self._fallback_sizes(n))}
         if self._needs_cache(job.members):
             env[protocol.CACHE_ENV] = str(self._folder / CACHE_DIR)
@@ -108,7 +106,7 @@ class Launcher:
             seconds = self.config.mtbf + elapsed
             env[protocol.MTBF_ENV] = str(seconds / (1 + len(job.restarts)))
         self._roster.start(job.generation, job.members, [*self._command, *args], env)
-        self._event_log.write_json(JOB_FILE, steer.to_json(job))
+        self._event_log.write_file(JOB_FILE, json.dumps(steer.to_json(job)))
         slots = ", ".join(map(str, job.members))
         noun = "processes" if n > 1 else "process"
         text = f"generation {job.generation}: {n} {noun} on {slots}"
@@ -157,9 +155,8 @@ class Launcher:
             return
         # The trainer can leave the further devices of a larger host idle.
         fewest = min((x.devices for x in agents.values()), key=lambda x: x.number)
-        plan = self._plan_sizes(fewest)
-        self._extra_args = lambda processes: plan.get(processes, ())
-        sizes = self.config.sizes or tuple(plan)
+        self._plan = self._plan_sizes(fewest)
+        sizes = self.config.sizes or tuple(self._plan)
         self.config = dataclasses.replace(self.config, sizes=sizes)
 
     def _list_host_slots(self, host: str) -> list[Slot]:
@@ -175,7 +172,7 @@ class Launcher:
         config = self.config
         allowed = () if self._watch_only else config.sizes or ()
         sizes = sorted(m for m in allowed if max(config.least, 1) <= m < n)
-        return {m: list(self._extra_args(m)) for m in sizes[-NUM_PRECOMPILED_SIZES:]}
+        return {m: list(self._plan.get(m, ())) for m in sizes[-NUM_PRECOMPILED_SIZES:]}
 
 
 def _shares_cache_keys_on_cpu() -> bool:

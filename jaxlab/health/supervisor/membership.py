@@ -2,7 +2,7 @@
 
 import math
 import time
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -17,12 +17,10 @@ from jaxlab.health.supervisor.diagnostics.stack_report import RankDiagnostics
 from jaxlab.health.supervisor.hardware_history import HostEvent, parse_host_events
 from jaxlab.health.supervisor.observation import HOST_TIMEOUT_S, Observation, Ranks
 from jaxlab.health.supervisor.reporting.event_log import EventLog
-from jaxlab.health.types import JobStatus, RankSample
+from jaxlab.health.types import RankSample
 from jaxlab.system.channel import Channel, Message
 from jaxlab.system.host_devices import make_slot_env
 
-REPLY_MARGIN_S = HOST_TIMEOUT_S
-"""Seconds allowed for a reply in addition to the time that the request takes."""
 STACK_DUMP_TIMEOUT_S = 1.5
 """Seconds that the agents get to read stacks."""
 MIN_MEASURED_CPU_S = 0.5
@@ -75,15 +73,9 @@ class Roster:
         self._generation = -1
         self._members = ()
         self._killed: set[str] = set()
-        self._delays: dict[str, np.ndarray] = {}
-        self._diagnostics: dict[str, dict[int, RankDiagnostics]] = {}
+        self._replies: dict[str, Any] = {}  # to the latest request, by host
         self._request_id = 0
         self._skipped = 0.0
-
-    @property
-    def rank_states(self) -> protocol.RankStates:
-        """The latest state of each rank that has been reported."""
-        return self.ranks.states
 
     def observe(self, is_stopping: bool) -> Observation:
         """Returns the job's state, and the news since the last call.
@@ -130,7 +122,7 @@ class Roster:
         self._skipped = clock.skipped
 
     def _has_run_since(self, since: float) -> bool:
-        if any(state["stopped"] for state in self.rank_states.values()):
+        if any(state["stopped"] for state in self.ranks.states.values()):
             return False
         return all(agent.last_seen > since for _, agent in self._live_agents())
 
@@ -161,9 +153,9 @@ class Roster:
             self.agents[host].port = int(body["port"])
             self._killed.add(host)
         elif message.kind == "probed" and body["id"] == self._request_id:
-            self._delays[host] = protocol.decode_delays(body["delay"])
+            self._replies[host] = protocol.decode_delays(body["delay"])
         elif message.kind == "told" and body["id"] == self._request_id:
-            self._diagnostics[host] = stack_report.parse_response(body)
+            self._replies[host] = stack_report.parse_response(body)
         elif message.kind == "tested":
             self.slot_results[Slot(host, int(body["index"]))] = str(body["failure"])
         elif message.kind == "looked":
@@ -193,19 +185,11 @@ class Roster:
         for output in filter(None, map(observation.read_output, entries)):
             self._show(output)
 
-    def job_status(self) -> JobStatus:
-        """Returns the state of all ranks, with times on this roster's clock."""
-        return self.ranks.build_status(self._clock())
-
-    def exit_codes(self) -> list[int | None]:
-        """Returns each rank's exit code; None if it is running or unreported."""
-        return self.ranks.exit_codes()
-
     def drain_output(self, seconds: float) -> None:
         """Displays the rest of rank 0's output, for up to `seconds`."""
 
         def is_drained() -> bool:
-            state = self.rank_states.get(0)
+            state = self.ranks.states.get(0)
             return (
                 state is None
                 or not state.get("unread")
@@ -233,8 +217,8 @@ class Roster:
             return ()
         n = len(self._members)
         since = now - HOST_TIMEOUT_S
-        unreported = protocol.find_unreported(self.rank_states, n, since)
-        codes = self.exit_codes()
+        unreported = protocol.find_unreported(self.ranks.states, n, since)
+        codes = self.ranks.exit_codes()
         return tuple(rank for rank in unreported if codes[rank] != 0)
 
     def wait_for_agents(
@@ -317,12 +301,9 @@ class Roster:
         return tuple(
             rank
             for rank, slot in enumerate(self._members)
-            if slot.host in self._leaving or self.rank_states.get(rank, {}).get("asked")
+            if slot.host in self._leaving
+            or self.ranks.states.get(rank, {}).get("asked")
         )
-
-    def terminate_workers(self, signal: str = "SIGTERM") -> None:
-        """Asks all workers to checkpoint and exit, by the signal of this name."""
-        self._broadcast("end", messages.End(signal=signal))
 
     def kill_workers(self) -> None:
         """Kills all workers with SIGKILL, since JAX ignores SIGTERM in a collective."""
@@ -340,14 +321,7 @@ class Roster:
         the save may need those workers.
         """
         is_saving = self.ranks.is_saving(self._clock())
-        self._broadcast("ping", messages.Ping(saving=is_saving))
-
-    def request_profile(
-        self, request_id: int, kind: str, step: int, steps: int
-    ) -> None:
-        """Asks all ranks to profile from `step` on; see `measurement.on_demand`."""
-        body = messages.ProfileRequest(id=request_id, kind=kind, step=step, steps=steps)
-        self._broadcast("request", body)
+        self.broadcast("ping", messages.Ping(saving=is_saving))
 
     def start_slot_test(self, slot: Slot) -> None:
         """Has an idle slot tested; the result arrives in `slot_results`."""
@@ -363,14 +337,6 @@ class Roster:
         shares = [x.cpu_time / (x.cpu_time + x.runqueue_wait) for x in stats]
         return float(np.median(shares or [0.0]))
 
-    def announce_warning(self) -> None:
-        """Keeps the program's monitor from repeating a warning."""
-        self._broadcast("warned", {})
-
-    def dismiss_agents(self, done: bool = False) -> None:
-        """Dismisses the agents, which kill their workers; `done` reports success."""
-        self._broadcast("bye", messages.Dismissal(done=done))
-
     def collect_diagnostics(
         self, seconds: float, native: bool = True
     ) -> dict[int, RankDiagnostics]:
@@ -379,34 +345,34 @@ class Roster:
         The agents get `seconds` to read stacks; 0 skips them. Reading `native` frames
         briefly pauses a rank. Ranks on unresponsive hosts are omitted.
         """
-        self._diagnostics = {}
         self._request_id = self._request_id + 1
         body = messages.DiagnosticsRequest(
             id=self._request_id, seconds=seconds, native=native
         )
-        self._broadcast("tell", body)
+        self.broadcast("tell", body)
         hosts = self._list_live_hosts(self._members)
-        self._wait_for_replies(hosts, self._diagnostics, seconds)
-        by_rank = {r: d for ds in self._diagnostics.values() for r, d in ds.items()}
+        replies = self._wait_for_replies(hosts, seconds)
+        by_rank = {r: d for ds in replies.values() for r, d in ds.items()}
         return {r: by_rank[r] for r in range(len(self._members)) if r in by_rank}
 
-    def _wait_for_replies(
-        self, hosts: Sequence[str], replies: Container[str], seconds: float
-    ) -> None:
-        """Waits until each of the hosts is in `replies`, or is dead."""
+    def _wait_for_replies(self, hosts: Sequence[str], seconds: float) -> dict[str, Any]:
+        """Returns the replies by host, once each of `hosts` has replied or is dead."""
+        replies = self._replies = {}
 
         def is_pending(host: str) -> bool:
             age = self._clock() - self.agents[host].last_seen
             return host not in replies and age <= HOST_TIMEOUT_S
 
-        timeout = seconds + REPLY_MARGIN_S
+        timeout = seconds + HOST_TIMEOUT_S
         self.receive_until(lambda: not any(map(is_pending, hosts)), timeout)
+        return replies
 
     def _list_live_hosts(self, slots: Sequence[Slot]) -> list[str]:
         in_use = {slot.host for slot in slots}
         return [host for host, _ in self._live_agents() if host in in_use]
 
-    def _broadcast(self, kind: str, body: Mapping[str, object]) -> None:
+    def broadcast(self, kind: str, body: Mapping[str, object]) -> None:
+        """Sends all agents a command; see `messages`."""
         for agent in self.agents.values():
             self._channel.send(kind, body, agent.sender)
 
@@ -420,7 +386,6 @@ class Roster:
         """
         slots = slots or self._members
         hosts = self._list_live_hosts(slots)
-        self._delays = {}
         agents = [self.agents[h] for h in hosts]
         self._request_id = self._request_id + 1
         for agent in agents:
@@ -429,14 +394,14 @@ class Roster:
                 id=self._request_id, peers=peers, timeout=seconds
             )
             self._channel.send("probe", body, agent.sender)
-        self._wait_for_replies(hosts, self._delays, seconds)
+        replies = self._wait_for_replies(hosts, seconds)
         n = len(slots)
         ranks = [rank for rank in range(n) if slots[rank].host in hosts]
         columns = [hosts.index(slots[rank].host) for rank in ranks]
         no_response = np.full(len(hosts), math.inf)
         delay = np.full((n, n), math.nan)
         for rank in ranks:
-            row = self._delays.get(slots[rank].host, no_response)
+            row = replies.get(slots[rank].host, no_response)
             delay[rank, ranks] = row[columns]
         return delay
 

@@ -140,7 +140,7 @@ def _estimate_slowdown(
     """
     measured = state.detectors.slowdown()
     ranks = fault.ranks if fault else ()
-    members = steer.next_members(state.job, ranks, context.now, context.settings.steer)
+    members = steer.next_members(state.job, ranks, context.settings.steer)
     if len(members) < len(state.job.members):
         return measured
     return max(measured, state.detectors.stragglers.speedup)

@@ -100,7 +100,7 @@ def compute_host_timeout(state: State, context: Context) -> float:
 def has_too_few_slots(job: Job, context: Context) -> bool:
     """Returns whether the reachable slots are too few to run the job."""
     config = context.settings.steer
-    return len(steer.next_members(job, (), context.now, config)) < max(config.least, 1)
+    return len(steer.next_members(job, (), config)) < max(config.least, 1)
 
 
 def wait_for_hosts(state: State, stage: WaitingForHosts, context: Context) -> State:
@@ -119,7 +119,7 @@ def wait_for_hosts(state: State, stage: WaitingForHosts, context: Context) -> St
     action = stop.action
     if action is None or job.absent & {slot.host for slot in action.members}:
         if not has_too_few_slots(job, context):
-            members = steer.next_members(job, (), now, context.settings.steer)
+            members = steer.next_members(job, (), context.settings.steer)
             action = Action("restart", stop.reason, members)
         elif now < stage.deadline:
             return state

@@ -65,7 +65,7 @@ def describe_stacks(
     """Has the ranks' stacks written to a file; returns the lines of a summary."""
     reports = context.read_stacks()
     name = f"g{job.generation}-step{step}.txt"
-    context.add(WriteStacks(name, _format_stacks(title, reports, job, context)))
+    context.add(WriteStacks(name, format_stacks(title, reports, job, context)))
     locations = stack_report.group_by_location(reports, context.settings.workdir)
     lines = [
         f"{stack_report.format_ranks(group)}: {text or stack_report.UNKNOWN_LOCATION}"
@@ -74,13 +74,8 @@ def describe_stacks(
     return (*lines, f"all stacks: {context.settings.folder / REPORT_DIR / name}")
 
 
-def format_dump(reports: Reports, job: Job, step: int, context: Context) -> str:
-    """Returns the stack report that a user has asked for."""
-    title = f"The running job, generation {job.generation}, step {step}"
-    return _format_stacks(title, reports, job, context)
-
-
-def _format_stacks(title: str, reports: Reports, job: Job, context: Context) -> str:
+def format_stacks(title: str, reports: Reports, job: Job, context: Context) -> str:
+    """Returns the full report of the ranks' stacks."""
     hosts = [slot.host for slot in job.members]
     status = context.ranks.build_status(context.now)
     return stack_report.format_report(

@@ -173,7 +173,7 @@ def _consider_growth(
     now = context.now
     job = state.job
     config = context.settings.steer
-    members = steer.next_members(job, (), now, config)
+    members = steer.next_members(job, (), config)
     added = [slot for slot in members if slot not in job.members]
     broken = hardware_history.find_broken_slots(state.hardware, now, config)
     if len(members) <= len(job.members) or not broken.isdisjoint(added):

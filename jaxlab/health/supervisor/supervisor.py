@@ -4,21 +4,24 @@ All rules are in `decisions.decide`. This module has the clock and the files, an
 `membership.Roster` the connection to the agents.
 """
 
+import json
 import math
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from jaxlab.health.steer import Job, SteerConfig
-from jaxlab.health.supervisor import actions, dumps, effects, root_cause
+from jaxlab.health import messages
+from jaxlab.health.steer import Job
+from jaxlab.health.supervisor import actions, dumps, root_cause
 from jaxlab.health.supervisor.context import Context, Settings
 from jaxlab.health.supervisor.decisions import decide, needs_no_reports
 from jaxlab.health.supervisor.detection import Memory
-from jaxlab.health.supervisor.launcher import Launcher
+from jaxlab.health.supervisor.launcher import Launcher, PlanSizes
 from jaxlab.health.supervisor.membership import STACK_DUMP_TIMEOUT_S, Roster
 from jaxlab.health.supervisor.observation import Observation
 from jaxlab.health.supervisor.phases import history
+from jaxlab.health.supervisor.profile_requests import PROBE_TIMEOUT_S
 from jaxlab.health.supervisor.reporting.event_log import EventLog
 from jaxlab.health.supervisor.state import (
     EXIT_STOPPED,
@@ -26,8 +29,6 @@ from jaxlab.health.supervisor.state import (
     init_state,
     start_generation,
 )
-from jaxlab.health.types import DetectConfig
-from jaxlab.system.host_devices import SlotDevices
 
 POLL_S = 0.4
 """The longest wait for reports, which usually arrive sooner."""
@@ -41,56 +42,24 @@ class Supervisor:
         self,
         command: Sequence[str],
         roster: Roster,
-        folder: Path,
         event_log: EventLog,
+        settings: Settings,
         *,
-        steer_config: SteerConfig | None = None,
-        detect_config: DetectConfig | None = None,
-        extra_args: Callable[[int], Sequence[str]] = lambda processes: (),
         clock: Callable[[], float] = time.monotonic,
-        grace: float = 20.0,
-        watch_only: bool = False,
-        profile: bool = False,
-        plan_sizes: Callable[[SlotDevices], Mapping[int, Sequence[str]]] | None = None,
-        timeout: float = math.inf,
+        plan_sizes: PlanSizes | None = None,
     ) -> None:
         """Configures a job whose workers all run `command`; nothing starts until `run`.
 
-        `job.json` and stack reports are written to `folder`. `extra_args` returns the
-        arguments to append for a number of processes. Workers get `grace` seconds to
-        checkpoint when they must stop. `watch_only` reports faults without acting.
-        `profile` allows profiles and link probes inside the program. Once the hosts
-        have reported their devices, `plan_sizes` returns the numbers of processes that
-        the command supports, each with the arguments that replace `extra_args`.
-        A finite `timeout` ends a hang after exactly so many seconds without a step.
+        Once the hosts have reported their devices, `plan_sizes` returns the numbers of
+        processes that the command supports, each with the arguments to append.
         """
-        config = steer_config or SteerConfig()
         self._command = list(command)
         self._roster = roster
-        self._folder = folder
         self._event_log = event_log
         self._clock = clock
-        self._launcher = Launcher(
-            command,
-            roster,
-            folder,
-            event_log,
-            config,
-            extra_args,
-            plan_sizes,
-            watch_only,
-        )
-        settings = Settings(
-            steer=config,
-            detect=detect_config or DetectConfig(),
-            grace=grace,
-            timeout=timeout,
-            watch_only=watch_only,
-            profile=profile,
-            folder=folder,
-            workdir=str(Path.cwd()),
-        )
-        self._saved_lengths = history.load_lengths(folder, command)
+        self._launcher = Launcher(command, roster, event_log, settings, plan_sizes)
+        settings = settings._replace(workdir=str(Path.cwd()))
+        self._saved_lengths = history.load_lengths(settings.folder, command)
         # The ranks may have had profile requests from an earlier supervisor.
         memory = Memory(self._saved_lengths, last_request_id=int(time.time()))
         self._state = init_state(settings, Job(()), memory, clock())
@@ -117,7 +86,7 @@ class Supervisor:
             raise
         finally:
             self._write_status(outcome)
-            self._roster.dismiss_agents(done=outcome == "done")
+            self._roster.broadcast("bye", messages.Dismissal(done=outcome == "done"))
 
     def stop(self, reason: str) -> None:
         """Requests a graceful stop; safe to call from a signal handler.
@@ -133,13 +102,13 @@ class Supervisor:
         """Adopts the workers of a previous supervisor, or launches the job."""
         self._launcher.connect(hosts, gather)
         adopted = self._launcher.adopt()
-        job = adopted or self._launcher.plan_job(self._clock())
+        job = adopted or self._launcher.plan_job()
         state = self._state
         settings = state.settings._replace(steer=self._launcher.config, gather=gather)
         state = start_generation(state._replace(settings=settings), job, self._clock())
         self._state = state._replace(is_adopted=adopted is not None)
         if adopted is None:
-            self._execute([actions.Launch(job, None)])
+            self._execute(actions.Launch(job, None))
 
     def _run_loop(self) -> int:
         replies: dict[actions.Request, Any] = {}
@@ -151,62 +120,81 @@ class Supervisor:
                 slots=self._launcher.list_slots(), signal=self._signal, replies=replies
             )
             self._state, todo = decide(self._state, observation)
-            replies = self._execute(todo)
+            results = [(action, self._execute(action)) for action in todo]
+            replies = {k: x for k, x in results if isinstance(k, actions.Request)}
             is_due = needs_no_reports(stage, self._state.stage, todo)
             if self._clock() - self._published_at >= STATUS_PERIOD_S:
                 self._publish()
         return stage.code
 
-    def _execute(self, todo: Sequence[actions.Effect]) -> dict[actions.Request, Any]:
-        """Executes actions; returns the replies to those that are requests."""
+    def _execute(self, action: actions.Effect) -> Any:
+        """Executes an action; for a request, waits for the reply and returns it."""
         account = self._state.account
-        replies = {}
-        for action in todo:
-            if isinstance(action, actions.Request):
-                replies[action] = effects.fetch_reply(action, self._roster)
-            elif isinstance(action, actions.Launch):
+        roster = self._roster
+        event_log = self._event_log
+        match action:
+            case actions.ReadStats(delay):
+                roster.receive_until(lambda: False, delay)
+                return roster.collect_diagnostics(0.0)
+            case actions.ReadStacks():
+                return roster.collect_diagnostics(STACK_DUMP_TIMEOUT_S, native=False)
+            case actions.ProbeLinks(slots):
+                return roster.probe_links(PROBE_TIMEOUT_S, slots)
+            case actions.Launch(job, reason):
                 elapsed = self._clock() - account.goodput.started_at
-                self._launcher.launch(action.job, action.reason, elapsed, account.step)
+                self._launcher.launch(job, reason, elapsed, account.step)
                 self._published_at = -math.inf
-            elif isinstance(action, actions.RecordSteps):
-                self._event_log.write_metrics(
-                    action.window, account.goodput, self._clock()
-                )
-            else:
-                effects.command_agents(action, self._roster)
-                effects.write_files(action, self._event_log, self._folder, account.step)
-        return replies
+            case actions.Signal(name):
+                roster.broadcast("end", messages.End(signal=name))
+            case actions.Kill():
+                roster.kill_workers()
+            case actions.Profile():
+                roster.broadcast("request", action._asdict())
+            case actions.CheckSlot(slot):
+                roster.start_slot_test(slot)
+            case actions.AnnounceWarning():
+                roster.broadcast("warned", {})
+            case actions.DrainOutput(seconds):
+                roster.drain_output(seconds)
+            case actions.Record(event, text, fields):
+                event_log.record(event, account.step, text, **fields)
+            case actions.RecordDelays(delay):
+                event_log.write_delays(account.step, delay)
+            case actions.RecordSteps(window):
+                event_log.write_metrics(window, account.goodput, self._clock())
+            case actions.WriteStacks(name, text):
+                event_log.write_file(f"{dumps.REPORT_DIR}/{name}", text)
 
     def _publish(self) -> None:
         """Writes the status, pings the agents, and serves a request for stacks."""
         self._published_at = self._clock()
         self._write_status()
         self._roster.ping()
-        if dumps.pop_request(self._folder):
+        if dumps.pop_request(self._state.settings.folder):
             state = self._state
             reports = self._roster.collect_diagnostics(STACK_DUMP_TIMEOUT_S)
             observation = Observation(self._clock(), self._roster.ranks)
             context = Context(observation, state.settings)
-            text = root_cause.format_dump(
-                reports, state.job, state.account.step, context
-            )
-            dumps.write_report(self._folder, dumps.DUMP_FILE, text)
+            position = f"generation {state.job.generation}, step {state.account.step}"
+            title = f"The running job, {position}"
+            text = root_cause.format_stacks(title, reports, state.job, context)
+            self._execute(actions.WriteStacks(dumps.DUMP_FILE, text))
 
     def _write_status(self, outcome: str = "") -> None:
         """Writes the status file, and the phases' lengths if they have changed."""
         state = self._state
-        roster = self._roster
+        ranks = self._roster.ranks
         self._event_log.write_status(
             state.job,
-            roster.job_status(),
-            {rank: x.get("pid") for rank, x in roster.rank_states.items()},
+            ranks.build_status(self._clock()),
+            {rank: x.get("pid") for rank, x in ranks.states.items()},
             state.account.goodput,
             state.last_report,
             self._clock(),
             outcome,
-            roster.exit_codes(),
+            ranks.exit_codes(),
         )
         if (lengths := state.detectors.phases.lengths) != self._saved_lengths:
             self._saved_lengths = lengths
             stored = history.to_json(lengths, self._command)
-            self._event_log.write_json(history.HISTORY_FILE, stored)
+            self._event_log.write_file(history.HISTORY_FILE, json.dumps(stored))

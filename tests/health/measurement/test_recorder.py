@@ -691,9 +691,7 @@ def test_a_profile_has_every_collective_of_every_device(program):
     assert (times.wait >= 0).all() and (times.step > 0).all()
     named = profiler.sample_profile(run, 2, module="jit_train_step", hlo=text)
     assert named.ops == times.ops and named.step.shape == (2, 8)
-    window = named.per_process().window(first=40)
-    assert window.local.shape == window.wait.shape == (2, 1)
-    assert list(window.number) == [40, 41]
+    assert named.per_process().local.shape == named.per_process().wait.shape == (2, 1)
     with pytest.raises(ValueError, match="under two runs of jit_other.*jit_train_step"):
         profiler.sample_profile(run, 2, module="jit_other")
     with pytest.raises(ValueError, match="steps is 0"):

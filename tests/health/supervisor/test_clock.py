@@ -55,4 +55,4 @@ def test_hosts_may_resume_after_the_supervisor(agent_delay, rank_delay, lost, tm
         for _ in range(10):
             roster.receive(1.0)
             assert roster.check_liveness() == lost
-            assert not roster.job_status().stopped.any()
+            assert not roster.ranks.build_status(0.0).stopped.any()

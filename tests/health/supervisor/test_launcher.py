@@ -8,6 +8,7 @@ import pytest
 
 from jaxlab.health import protocol
 from jaxlab.health.steer import SteerConfig
+from jaxlab.health.supervisor.context import Settings
 from jaxlab.health.supervisor.launcher import Launcher
 from jaxlab.health.supervisor.membership import Roster
 from jaxlab.health.supervisor.reporting.event_log import EventLog
@@ -27,12 +28,10 @@ def launch(folder, hosts, sharing="", platform="", plan=None, **config):
     for host in sharing:
         (folder / protocol.AGENTS_DIR / host).write_text(str(folder.resolve()))
     with contextlib.closing(EventLog(folder, None, print)) as log:
-        config = SteerConfig(**config)
-        launcher = Launcher(
-            ["x"], roster, folder, log, config, lambda _: (), plan, False
-        )
+        settings = Settings(SteerConfig(**config), folder=folder)
+        launcher = Launcher(["x"], roster, log, settings, plan)
         launcher.connect(dict.fromkeys(hosts, 1), 1.0)
-        launcher.launch(launcher.plan_job(0.0), None, 0.0, 0)
+        launcher.launch(launcher.plan_job(), None, 0.0, 0)
     return launcher, roster.start.call_args.args[-1]
 
 

@@ -64,7 +64,7 @@ def test_late_report_of_a_killed_generation_is_ignored(tmp_path):
         roster.start(generation, [Slot("a", 0)], ["true"])
         agent.inbox.append(Message(b"a", "report", {"workers": [killed]}))
         roster.receive(0.0)
-        codes += roster.exit_codes()
+        codes += roster.ranks.exit_codes()
     event_log.close()
     assert codes == [-9, None]
 

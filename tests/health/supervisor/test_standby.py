@@ -1,5 +1,6 @@
 """Tests that a standby acts like a cold start, and never runs beside its rank."""
 
+import contextlib
 import shutil
 import signal
 import subprocess
@@ -93,7 +94,8 @@ class Host:
 def host(tmp_path, monkeypatch):
     monkeypatch.setattr(standby, "UNMONITORED_START_S", -1.0)
     (tmp_path / "status").mkdir()
-    with agent._WorkerPool(tmp_path / "status", tmp_path, b"", 1) as pool:
+    pool = agent._WorkerPool(tmp_path / "status", tmp_path, b"", 1)
+    with contextlib.closing(pool):
         host = Host(tmp_path, pool)
         host.write()
         yield host

@@ -19,7 +19,12 @@ from jaxlab.health.supervisor.diagnostics.process_stats import (
     read_process_stats,
 )
 from jaxlab.health.supervisor.diagnostics.stack_report import RankDiagnostics
-from jaxlab.health.supervisor.diagnostics.stacks import Frame, Process, Thread
+from jaxlab.health.supervisor.diagnostics.stacks import (
+    Frame,
+    Process,
+    Thread,
+    list_process_tree,
+)
 from jaxlab.health.supervisor.diagnostics.transfers import Transfers
 from jaxlab.health.supervisor.observation import Observation, Ranks
 from jaxlab.health.supervisor.uninstrumented import (
@@ -134,25 +139,23 @@ def test_initial_or_intermittent_starvation_gives_no_slowdown():
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
-def test_stats_include_child_processes(tmp_path):
+def test_stats_include_child_processes():
     busy = "import os, time\nos.fork()\nwhile time.process_time() < 0.2: pass\n"
     command = [sys.executable, "-c", busy + f"time.sleep({FOREVER_S})"]
-    log = tmp_path / "log"
-    log.write_text("four")
     with subprocess.Popen(command, start_new_session=True) as process:
-        wait_until(lambda: read_process_stats(process.pid, log).cpu_time >= 0.4)
+        wait_until(
+            lambda: (
+                read_process_stats(list_process_tree(process.pid), {}).cpu_time >= 0.4
+            )
+        )
         seen = {}
-        result = read_process_stats(process.pid, log, seen)
+        result = read_process_stats(list_process_tree(process.pid), seen)
         os.killpg(process.pid, signal.SIGKILL)
-    assert (
-        0.4 <= result.cpu_time < 2
-        and result.runqueue_wait > 0
-        and result.log_bytes == 4
-    )
+    assert 0.4 <= result.cpu_time < 2 and result.runqueue_wait > 0
     for _ in range(2):  # also after they have exited
         assert (
             result.cpu_time
-            <= read_process_stats(process.pid, log, seen).cpu_time
+            <= read_process_stats(list_process_tree(process.pid), seen).cpu_time
             < result.cpu_time + 0.2
         )
 

@@ -7,6 +7,7 @@ import numpy as np
 
 from jaxlab.health.protocol import encode_delays
 from jaxlab.health.steer import SteerConfig
+from jaxlab.health.supervisor.context import Settings
 from jaxlab.health.supervisor.membership import Roster
 from jaxlab.health.supervisor.reporting.event_log import EventLog
 from jaxlab.health.supervisor.supervisor import Supervisor
@@ -71,13 +72,9 @@ def supervise_by_messages(job, folder, timeout=math.inf):
 
     log = EventLog(folder, None, lambda _: None, clock, job.events.append)
     with contextlib.closing(log):
-        supervisor = Supervisor(
-            ["train"],
-            Roster(Agents(job), log, clock=clock),
-            folder,
-            log,
-            steer_config=SteerConfig(sizes=job.sizes),
-            clock=clock,
-            timeout=timeout,
+        settings = Settings(
+            SteerConfig(sizes=job.sizes), timeout=timeout, folder=folder
         )
+        roster = Roster(Agents(job), log, clock=clock)
+        supervisor = Supervisor(["train"], roster, log, settings, clock=clock)
         supervisor.run(dict.fromkeys(job.hosts, 1))

@@ -26,7 +26,7 @@ from benchmarks.common.namespaces import QUEUE, Job, run_tool
 from jaxlab.health.detectors.hang import detect_stall
 from jaxlab.health.detectors.slow_link import classify_matrix
 from jaxlab.health.measurement import link_probe
-from jaxlab.health.measurement.socket_probe import tcp_listener, tcp_probe
+from jaxlab.health.measurement.socket_probe import Listener, tcp_probe
 from jaxlab.health.measurement.status_file import read_status_file
 from jaxlab.health.types import Baseline, DetectConfig, Kind, Phase, align
 from tests.health.support.status import read_job_status
@@ -86,7 +86,7 @@ def run_worker(index, count):
     n = jax.device_count()
     mesh = jax.make_mesh((n,), (AXIS,), axis_types=(AxisType.Auto,))
     each, one = NamedSharding(mesh, P(AXIS)), NamedSharding(mesh, P())
-    listener = tcp_listener(TOKEN, own_address, LISTEN + index)
+    listener = Listener(TOKEN, own_address, LISTEN + index)
     folder = os.environ["BOARDS"]
     recorder = Recorder(f"{folder}/{index}", index, period=0.05)
 
@@ -187,11 +187,11 @@ def test_schedule_has_every_directed_pair_once(n):
 
 
 @settings(max_examples=50)
-@given(n=st.integers(1, 200), group=st.integers(1, 40), who=st.integers(0, 50))
-def test_sampled_schedule_covers_groups_and_representatives(n, group, who):
-    rounds = link_probe.sampled_schedule(n, group, who)
+@given(n=st.integers(1, 200), group=st.integers(1, 40))
+def test_sampled_schedule_covers_groups_and_representatives(n, group):
+    rounds = link_probe.sampled_schedule(n, group)
     groups = [range(a, min(a + group, n)) for a in range(0, n, group)]
-    representatives = [g[who % len(g)] for g in groups]
+    representatives = [g[0] for g in groups]
     expected = {
         (i, j) for g in [*groups, representatives] for i in g for j in g if i != j
     }
@@ -242,8 +242,8 @@ def test_single_process_probe_measures_every_link():
 
 def test_tcp_probe_requires_the_token():
     with (
-        tcp_listener(TOKEN) as listener,
-        tcp_listener(b"?" * 16) as other,
+        contextlib.closing(Listener(TOKEN)) as listener,
+        contextlib.closing(Listener(b"?" * 16)) as other,
     ):
         to = [None, listener.address, other.address]
         delay = tcp_probe(to, TOKEN, PATIENCE_S, nbytes=10**6)
@@ -261,7 +261,7 @@ def test_tcp_probe_requires_the_token():
         to = [listener.address, silent.getsockname()]
         assert (tcp_probe(to, TOKEN, 0.3) == np.inf).all()
     with pytest.raises(ValueError, match="token has 5 bytes"):
-        tcp_listener(b"short")
+        Listener(b"short")
     for invalid in (
         dict(timeout=0.0),
         dict(nbytes=0),

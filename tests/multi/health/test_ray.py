@@ -15,6 +15,7 @@ import pytest
 
 from jaxlab.errors import UserError
 from jaxlab.health.steer import SteerConfig
+from jaxlab.health.supervisor.context import Settings
 from jaxlab.health.supervisor.membership import Roster
 from jaxlab.health.supervisor.node import launch_ray
 from jaxlab.health.supervisor.reporting.event_log import EventLog
@@ -55,7 +56,7 @@ def test_job_runs_on_ray_and_survives_a_killed_agent(tmp_path, monkeypatch):
 
         def kill_one():
             """Kills the agent of rank 0 once that rank has done a few steps."""
-            row = roster.rank_states.get(0, {})
+            row = roster.ranks.states.get(0, {})
             if row.get("step", 0) < 5:
                 timer = threading.Timer(0.2, kill_one)
                 timer.daemon = True
@@ -66,7 +67,10 @@ def test_job_runs_on_ray_and_survives_a_killed_agent(tmp_path, monkeypatch):
 
         command = [sys.executable, str(WORKER), str(tmp_path), "250"]
         supervisor = Supervisor(
-            command, roster, tmp_path, event_log, steer_config=SteerConfig(sizes=(2,))
+            command,
+            roster,
+            event_log,
+            Settings(SteerConfig(sizes=(2,)), folder=tmp_path),
         )
         kill_one()
         assert supervisor.run(hosts, gather=300.0) == 0

@@ -45,30 +45,27 @@ def collect_in_background(
     request_id = int(body["id"])
     seconds = float(body["seconds"])
     native = bool(body.get("native", True))
-    running = {
-        worker.rank: (worker.process.pid, worker.board)
-        for worker in workers
-        if seconds and worker.process.returncode is None
-    }
+    running = [w for w in workers if seconds and w.process.returncode is None]
     logs = {w.rank: (w.process.pid, w.log, w.threads) for w in workers}
 
     def collect() -> None:
-        dumps = stacks.dump_stacks(running, seconds, native=native)
-        for rank, (_, status_path) in running.items():
-            dumps[rank] = _skip_launchers(dumps[rank], status_path)
+        pids = {worker.rank: worker.process.pid for worker in running}
+        dumps = stacks.dump_stacks(pids, seconds, native=native)
+        for worker in running:
+            dumps[worker.rank] = _skip_launchers(dumps[worker.rank], worker.board)
         by_pid = read_all_stats()
         trees = {}
         rows = []
         for rank, (pid, log, threads) in logs.items():
             trees[rank] = stacks.list_process_tree(pid, by_pid)
             errors = log_errors.parse_log_tail(log.tail.decode(errors="replace"))
-            stats = read_process_stats(pid, None, threads, trees[rank])
+            stats = read_process_stats(trees[rank], threads)
             stats = stats._replace(log_bytes=log.size)
             rows.append((rank, dumps.get(rank, []), errors, stats))
         connections = transfers.read_connections()
         counts = [
-            (rank, transfers.read_transfers(pids, connections))
-            for rank, pids in trees.items()
+            (rank, transfers.read_transfers(tree, connections))
+            for rank, tree in trees.items()
         ]
         reply({"id": request_id, "ranks": rows, "transfers": counts})
 

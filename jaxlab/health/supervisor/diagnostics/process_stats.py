@@ -1,12 +1,9 @@
 """CPU time, run-queue wait and log size: statistics that any program provides."""
 
 import contextlib
-import os
 from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
-
-from jaxlab.health.supervisor.diagnostics.stacks import list_process_tree
 
 
 class ProcessStats(NamedTuple):
@@ -26,22 +23,14 @@ EXITED_TID = 0
 """The pseudo thread id that accumulates the times of exited threads."""
 
 
-def read_process_stats(
-    group: int,
-    log: str | Path | None,
-    seen: ThreadTimes | None = None,
-    pids: Sequence[int] | None = None,
-) -> ProcessStats:
-    """Reads the statistics of a group, its descendants and its log; zero if unknown.
+def read_process_stats(pids: Sequence[int], seen: ThreadTimes) -> ProcessStats:
+    """Reads the times of a rank's `list_process_tree`; they are zero if unknown.
 
     `seen` is updated in place across calls, so that the times of exited threads and
-    processes (such as data loader workers) stay in the totals. `pids` is the group's
-    `list_process_tree`, if the caller has it.
+    processes (such as data loader workers) stay in the totals.
     """
-    seen = {} if seen is None else seen
     live = {}
-    written = 0
-    for pid in list_process_tree(group) if pids is None else pids:
+    for pid in pids:
         with contextlib.suppress(OSError):
             for task in Path(f"/proc/{pid}/task").iterdir():
                 with contextlib.suppress(OSError, ValueError):  # it just exited
@@ -49,10 +38,8 @@ def read_process_stats(
                     live[int(task.name)] = run, wait
     exited = [seen.pop(tid, (0, 0)) for tid in seen.keys() - live.keys()]
     seen |= live | {EXITED_TID: _total(exited)}
-    with contextlib.suppress(OSError):
-        written = os.stat(log).st_size if log else 0
     ran, waited = _total([*seen.values()])
-    return ProcessStats(ran / 1e9, waited / 1e9, written)
+    return ProcessStats(ran / 1e9, waited / 1e9)
 
 
 def _total(threads: list[tuple[int, int]]) -> tuple[int, int]:

@@ -89,12 +89,12 @@ def list_process_tree(
 
 
 def dump_stacks(
-    workers: Mapping[int, tuple[int, Path]], seconds: float, native: bool = True
+    workers: Mapping[int, int], seconds: float, native: bool = True
 ) -> dict[int, list[Process]]:
     """Returns the processes of each rank, with their stacks.
 
     Args:
-        workers: each rank's pid and status file; only the pid is used.
+        workers: each rank's pid.
         seconds: the time limit. Stacks that have not been read by then are omitted.
         native: whether to add native frames, which briefly pauses the processes.
     """
@@ -115,7 +115,7 @@ def dump_stacks(
 
     readers = [
         threading.Thread(target=read, args=(rank, pid), daemon=True)
-        for rank, (pid, _) in workers.items()
+        for rank, pid in workers.items()
     ]
     for reader in readers:
         reader.start()

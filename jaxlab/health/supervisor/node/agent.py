@@ -35,8 +35,7 @@ from jaxlab.errors import UserError
 from jaxlab.health import messages
 from jaxlab.health._compat import coordination_service, load_coordinator
 from jaxlab.health.hardware.listener import Listener, node_name
-from jaxlab.health.measurement import pause_file, status_file
-from jaxlab.health.measurement.socket_probe import tcp_listener, tcp_probe
+from jaxlab.health.measurement import pause_file, socket_probe, status_file
 from jaxlab.health.protocol import (
     AGENTS_DIR,
     CHECKPOINT_GRACE_S,
@@ -91,8 +90,6 @@ FINAL_OUTPUT_BYTES = 2**18
 """Maximum bytes of output per report."""
 BLOCK_BYTES = 512
 """The unit in which `getrusage` counts writes."""
-STOP_SUFFIX = hook.STOP_SUFFIX
-FAILED_SUFFIX = hook.FAILED_SUFFIX
 WRAPPED_EXIT_S = 5.0
 """Seconds for which a wrapper script's failed command must linger to fail the rank."""
 STOP_RESPONSE_S = 600.0
@@ -115,7 +112,6 @@ class Worker:
     """Its entry in the next report; empty until it has been polled."""
     log_thread: threading.Thread | None = None
     """Copies its output to the log."""
-    terminating: bool = False
     step_time: float = 0.0
     """Duration of its last step, in seconds."""
     pidfd: int | None = None
@@ -145,21 +141,17 @@ class Worker:
         """Returns whether a marker file exists."""
         return self.marker_age(suffix) < math.inf
 
-    def stop_request_age(self) -> float:
-        """Returns the seconds since the program was asked to stop, or infinity."""
-        return self.marker_age(STOP_SUFFIX)
-
     def exit_code(self) -> int | None:
         """Returns the program's exit code; None while it is running."""
         code = self._reap()
-        failure = self.read_marker(FAILED_SUFFIX)
+        failure = self.read_marker(hook.FAILED_SUFFIX)
         if code is not None or len(failure) != 2:
             return code
         pid, code = map(int, failure)
         if pid == self.process.pid:
             return code
         # A wrapper script may go on after a failed command, if that ever exits.
-        lingers = self.marker_age(FAILED_SUFFIX) > WRAPPED_EXIT_S
+        lingers = self.marker_age(hook.FAILED_SUFFIX) > WRAPPED_EXIT_S
         return code if lingers and read_state(pid)[0] not in DEAD_STATES else None
 
     def _reap(self) -> int | None:
@@ -205,13 +197,12 @@ class Worker:
         """
         if self._reap() is not None:
             return
-        if not self.terminating:
-            self.terminating = True
+        if not self.signaled:
             self._signal_programs(received)
             return
         pids = signals.list_processes(self.process.pid)
         # A script may still copy the checkpoint.
-        if self.signaled.isdisjoint(pids) and not self.has_marker(STOP_SUFFIX):
+        if self.signaled.isdisjoint(pids) and not self.has_marker(hook.STOP_SUFFIX):
             self.signaled.update(pids)
             for pid in pids:
                 signals.send_signal(pid, signals.choose_signal(pid, received, None))
@@ -220,7 +211,7 @@ class Worker:
         registered = [int(pid) for pid in self.read_marker(hook.PROGRAM_SUFFIX)]
         programs = signals.find_programs(self.process.pid, registered)
         self.signaled.update(programs)
-        if self.has_marker(STOP_SUFFIX):  # a scheduler has signaled it too
+        if self.has_marker(hook.STOP_SUFFIX):  # a scheduler has signaled it too
             return
         handlers = signals.Handlers(
             sigterm=self.has_marker(hook.LISTENS_SUFFIX),
@@ -232,8 +223,7 @@ class Worker:
 
     def kill(self) -> None:
         """Kills the process group and waits for the process to exit."""
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(self.process.pid, signal.SIGKILL)
+        signals.send_signal(-self.process.pid, signal.SIGKILL)
         self.process.wait()
         self.close_pidfd()
 
@@ -286,9 +276,8 @@ def run_agent(
         )
         cancel_watchdog = stack.enter_context(watchdog(_env_marker(status_dir)))
         token = keys.agent_secret.encode()
-        listener = stack.enter_context(
-            tcp_listener(token, host=find_bind_address(address))
-        )
+        listener = socket_probe.Listener(token, host=find_bind_address(address))
+        stack.callback(listener.close)
         hello: messages.Hello = {
             "host": host,
             "slots": slots,
@@ -307,7 +296,8 @@ def run_agent(
             proof.write_text(str(folder.resolve()))
             stack.callback(proof.unlink, missing_ok=True)
         hardware = stack.enter_context(contextlib.closing(Listener()))
-        pool = stack.enter_context(_WorkerPool(Path(status_dir), logs, token, slots))
+        pool = _WorkerPool(Path(status_dir), logs, token, slots)
+        stack.callback(pool.close)
         workers = pool.workers
         # The name lets it keep its identity when it reconnects, as after a suspension.
         channel = stack.enter_context(connect_watched(keys, hello["instance"].encode()))
@@ -357,7 +347,6 @@ def run_agent(
             if changed or events or has_unread or is_report_due:
                 last_report = now
                 report: messages.Report = {
-                    "host": host,
                     "workers": [_pop_entry(w) for w in workers.values()],
                     "leaving": is_leaving,
                     "facts": [event._asdict() for event in events],
@@ -379,7 +368,7 @@ def _receive(
 
 
 class _WorkerPool:
-    """The workers of this host; exiting the context kills them."""
+    """The workers of this host; `close` kills them."""
 
     def __init__(self, status_dir: Path, logs: Path, token: bytes, slots: int) -> None:
         self.status_dir = status_dir
@@ -403,10 +392,7 @@ class _WorkerPool:
         put = self.replies.put
         self.checker = SlotChecker(env, slots, lambda reply: put(("tested", reply)))
 
-    def __enter__(self) -> _WorkerPool:
-        return self
-
-    def __exit__(self, *_: object) -> None:
+    def close(self) -> None:
         self._standbys.close()
         self.kill()
         self._flush_logs()
@@ -513,8 +499,7 @@ class _WorkerPool:
         self.checker.cancel()
         self._stop_signal = None
         for worker in self.workers.values():
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(worker.process.pid, signal.SIGKILL)
+            signals.send_signal(-worker.process.pid, signal.SIGKILL)
         for worker in self.workers.values():
             worker.kill()
             for path in self.status_dir.glob(f"{worker.board.name}*"):
@@ -537,7 +522,7 @@ class _WorkerPool:
         self, peers: Sequence[tuple[str, int] | None], timeout: float, request_id: int
     ) -> None:
         """Measures the links to `peers`, which may outlast the timeout of a report."""
-        delay = encode_delays(tcp_probe(peers, self.token, timeout))
+        delay = encode_delays(socket_probe.tcp_probe(peers, self.token, timeout))
         self.replies.put(("probed", messages.ProbeReply(id=request_id, delay=delay)))
 
     def read_response(self) -> messages.ProfileReply | None:
@@ -572,9 +557,7 @@ def _handle_command(message: Message, pool: _WorkerPool, channel: Channel) -> No
         elif message.kind == "kill":
             pool.kill()
             port = free_port(body["address"])
-            channel.send(
-                "killed", messages.Killed(generation=body["generation"], port=port)
-            )
+            channel.send("killed", messages.Killed(port=port))
         elif message.kind == "request":
             write_text(pool.status_dir / REQUEST_FILE, json.dumps(body))
         elif message.kind == "warned":
@@ -689,7 +672,7 @@ def _poll_worker(worker: Worker, clock: AwakeClock) -> bool:
         "written": worker.count_written(),
         "is_unjoined": worker.has_marker(hook.JAX_SUFFIX)
         and not worker.has_marker(hook.JOINED_SUFFIX),
-        "asked": has_left and worker.stop_request_age() < STOP_RESPONSE_S,
+        "asked": has_left and worker.marker_age(hook.STOP_SUFFIX) < STOP_RESPONSE_S,
     }
     if state is not None:
         worker.num_samples = state.count

@@ -51,8 +51,9 @@ def ray_agent_launcher(
     try:
         ray_cluster.join(ray, address, sum(hosts.values()), **quiet)
     except (OSError, RuntimeError, ValueError) as error:
+        reason = str(error).partition("\n")[0] or type(error).__name__
         raise UserError(
-            f"there is no Ray cluster at {address} ({_first_line(error)}); start "
+            f"there is no Ray cluster at {address} ({reason}); start "
             "one with `ray start --head`, or use --ray-address local"
         ) from error
     tasks: dict[str, Any] = {}
@@ -97,7 +98,3 @@ def _serve(
     run_agent(
         Keys(**keys), host, slots, Path(folder), address=address, patience=patience
     )
-
-
-def _first_line(error: Exception) -> str:
-    return (str(error).splitlines() or [type(error).__name__])[0]

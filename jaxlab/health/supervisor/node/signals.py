@@ -71,7 +71,7 @@ def choose_signal(pid: int, received: int, handlers: Handlers | None) -> int:
 
 
 def send_signal(pid: int, number: int) -> None:
-    """Signals a process, unless it has just exited or belongs to another user."""
+    """Signals a process, or the group -`pid`, unless it is gone or another user's."""
     with contextlib.suppress(ProcessLookupError, PermissionError):
         os.kill(pid, number)
 

@@ -23,6 +23,7 @@ from typing import Protocol, runtime_checkable
 from jaxlab.health import messages
 from jaxlab.health.protocol import STATUS_FILE_ENV
 from jaxlab.health.supervisor.diagnostics.worker_log import WorkerLog
+from jaxlab.health.supervisor.node import signals
 from jaxlab.health.supervisor.node.in_worker import sitecustomize as hook
 from jaxlab.health.supervisor.node.in_worker.jaxlab_standby import (
     LATE_VARIABLES,
@@ -144,8 +145,7 @@ class Standby:
         if self._stdout.closed:
             return
         self._reason = reason
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(self.process.pid, signal.SIGKILL)
+        signals.send_signal(-self.process.pid, signal.SIGKILL)
         with contextlib.suppress(subprocess.TimeoutExpired):  # on a stalled file server
             self.process.wait(1.0)
         kill_marked(f"{STATUS_FILE_ENV}={self.board}")
@@ -274,10 +274,9 @@ def _is_training(rank: Rank, record: _Record, now: float) -> bool:
 
 
 def _watch(standby: Standby, is_overdue: bool) -> None:
-    if standby.process.poll() is not None:
-        standby.read_output()
+    has_exited = standby.process.poll() is not None
+    standby.read_output()
+    if has_exited:
         standby.kill()  # its descendants
     elif is_overdue and not standby.is_waiting():
         standby.kill("the standby did not reach wait_in_standby() in time")
-    else:
-        standby.read_output()

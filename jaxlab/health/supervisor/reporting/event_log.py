@@ -140,10 +140,11 @@ class EventLog:
                 text = f"cannot write in {self._folder}: {error.strerror}"
                 self._log(f"{text}; the job continues without these files")
 
-    def write_json(self, name: str, contents: Mapping[str, Any]) -> None:
-        """Atomically replaces a JSON file in the folder."""
+    def write_file(self, name: str, text: str) -> None:
+        """Atomically replaces a file in the folder, or in a subfolder of it."""
         with self._ignore_write_errors():
-            write_text(self._folder / name, json.dumps(contents))
+            (self._folder / name).parent.mkdir(exist_ok=True)
+            write_text(self._folder / name, text)
 
     def write_metrics(self, window: Window, goodput: Goodput, now: float) -> None:
         """Writes the mean step statistics of a window as one metrics point."""
@@ -223,7 +224,7 @@ class EventLog:
             "last": last_diagnosis,
             "recent": [*self._recent],
         }
-        self.write_json("status.json", contents)
+        self.write_file("status.json", json.dumps(contents))
 
     def close(self) -> None:
         """Closes the event log."""

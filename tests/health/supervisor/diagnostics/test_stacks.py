@@ -48,7 +48,7 @@ def delay_sysconfig(event, args):  # it is half initialized during this import
     if event == "import" and args[0].startswith("_sysconfigdata"):
         time.sleep(0.2)
 sys.addaudithook(delay_sysconfig)
-workers = {rank: (int(sys.argv[1]), pathlib.Path("status")) for rank in range(4)}
+workers = {rank: int(sys.argv[1]) for rank in range(4)}
 dumps = stacks.dump_stacks(workers, float(sys.argv[2]), native=False)
 print([rank for rank, processes in dumps.items() if processes[0].threads])
 """
@@ -69,7 +69,7 @@ def running(text):
 
 
 def diagnose(process, folder, native=False):
-    workers = {3: (process.pid, folder / "status")}
+    workers = {3: process.pid}
     row = (
         3,
         stacks.dump_stacks(workers, PATIENCE_S, native=native)[3],

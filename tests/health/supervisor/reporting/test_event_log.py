@@ -114,7 +114,7 @@ def test_full_disk_drops_writes_and_warns_once(tmp_path, logged):
         log = EventLog(tmp_path, writer, logged.append, on_event=delivered.append)
         log.record("one", text="first")
         log.record("two", text="second")
-        log.write_json("none/status.json", {})
+        log.write_file("no/such/status.json", "{}")
         log.close()
     assert [event["event"] for event in delivered] == ["one", "two"]
     assert (
