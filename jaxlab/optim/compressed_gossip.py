@@ -45,6 +45,10 @@ If the inner optimizer has a momentum already, `smoothing` raises `direct` to ca
 `steering` lets that optimizer act as in data parallelism: the moves (s_j - s_i) / 2
 also correct its gradient, and its steps grow as much as averaging shortens them.
 
+Steered groups of more than four also add a guess of u_i to z_i - e, at 2 bits or more:
+0.6 of what the last partner still lacks, which is mainly the last update. The pair's
+next exchange corrects a wrong guess, as it does a quantization error.
+
 With local steps, only every H-th step exchanges and advances the average. In the steps
 between, s is zero and theta moves by `direct` u. The rest of u follows at later
 exchanges, which acts like DiLoCo's outer momentum. What an exchange leaves unsent is

@@ -19,7 +19,10 @@ from jaxlab.optim import (
 from jaxlab.optim.gossip_state import Estimates, GossipSettings, Recent
 from jaxlab.optim.outer_update import select_exchanged
 from jaxlab.optim.settings import OuterSettings, check_axis
-from jaxlab.optim.smoothing import Smoothing
+from jaxlab.optim.smoothing import FEW_REPLICAS, Smoothing
+
+GUESS = 0.6
+"""The part of the last partner's unsent difference that a message includes."""
 
 
 def gossip_step(
@@ -135,6 +138,13 @@ def _exchange(
     if not settings.overlap:
         outgoing = list(map(dtypes.add, outgoing, updates, strict=True))
     _, _, recent, estimates, is_on = replica
+    # The last partner lacks the last update, which is a guess of the coming one. At
+    # one bit, what it lacks is mostly quantization error.
+    is_many = settings.axis_size > FEW_REPLICAS
+    if recent and is_many and settings.overlap and settings.bits > 1:
+        for i, leaf in enumerate(replica.leaves):
+            guess = dtypes.multiply(is_on * GUESS, leaf.unsent[-1])
+            outgoing[i] = dtypes.add(outgoing[i], guess)
     notes = None
     if recent and estimates:
         notes = steering.write_notes(recent, estimates, outgoing, settings)

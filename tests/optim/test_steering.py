@@ -62,6 +62,37 @@ def test_control_matches_the_reference():
 
 
 @pytest.mark.parametrize(
+    "replicas, steer, guess",
+    [
+        (8, True, 0.6),
+        pytest.param(8, False, 0.0, marks=slow),
+        pytest.param(4, True, 0.0, marks=slow),
+    ],
+)
+def test_large_steered_groups_guess_the_coming_update(replicas, steer, guess):
+    updates = np.float32(normal(replicas, 300))
+    inner = optax.stateless(
+        lambda *_: jnp.asarray(updates)[jax.lax.axis_index("replica")]
+    )
+    settings = dict(bits=8, momentum=0.0, direct=1.0, state_dtype="float32")
+    tx = optim.compressed_gossip(inner, axis_size=replicas, steer=steer, **settings)
+    batches = np.zeros((12, replicas, 300), np.float32)
+    weights, _ = train(tx, 0 * updates, take_batch, batches)
+
+    table = neighbor_table(replicas)
+    expected = np.zeros(updates.shape)
+    estimates = np.zeros((len(table), *updates.shape))
+    for step in range(len(batches)):
+        row = step % len(table)
+        sent = expected - estimates[row] + guess * (expected - estimates[row - 1])
+        received = sent[table[row]]
+        estimates[row] += (sent + received) / 2
+        expected += updates + (received - sent) / 2
+    # Eight bits round each message by about 1% of its largest value.
+    np.testing.assert_allclose(weights, expected, atol=0.15)
+
+
+@pytest.mark.parametrize(
     "replicas, settings",
     [
         (4, {}),

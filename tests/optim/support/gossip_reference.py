@@ -33,6 +33,8 @@ def train(
         row = step // inner_steps % len(table)
         partner, estimate = table[row], estimates[row]
         known = target if overlap else target + update
+        if overlap and inner_steps == 1 and bits > 1 and len(start) > 4:
+            known = known + 0.6 * (target - estimates[row - 1])  # the guess
         sent = np.stack([quantize(x, bits) for x in known - estimate])
         estimate += (sent + sent[partner]) / 2
         target = target + update + (sent[partner] - sent) / 2
