@@ -169,8 +169,9 @@ def _find_new_slowdown(
 
 def _is_unlocated(anomaly: Anomaly, now: int) -> bool:
     """Returns whether an anomaly is ongoing and costly, but has no steady straggler."""
-    if anomaly.kind == "slowdown":
-        return is_ongoing(anomaly, now)
+    if anomaly.kind == "slowdown":  # a past burst may begin a level that has faded
+        is_large = anomaly.lost >= stragglers.FRACTION * anomaly.seconds
+        return is_large and is_ongoing(anomaly, now)
     is_costly = anomaly.lost >= max(COSTLY_FRACTION * anomaly.seconds, COSTLY_S)
     is_lasting = anomaly.moving or anomaly.kind in ("drift", "periodic_stall")
     return is_costly and is_lasting and is_ongoing(anomaly, now)
