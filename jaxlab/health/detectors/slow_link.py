@@ -192,16 +192,16 @@ def find_slow_cells(delay: np.ndarray) -> np.ndarray:
     return slow
 
 
-def classify_hang(delay: np.ndarray) -> Diagnosis:
+def classify_hang(delay: np.ndarray, cfg: DetectConfig) -> Diagnosis:
     """Finds the links that block a hung collective: COMM_HANG, HEALTHY or UNKNOWN.
 
-    `delay` is as for `classify_matrix`. Slow links are reported only if none is
+    The arguments are as for `classify_matrix`. Slow links are reported only if none is
     unreachable, since on a busy host any link may be briefly slow.
     """
     finite = np.isfinite(delay)
     if np.isinf(delay).any() and finite.any():
         delay = np.where(finite, np.median(delay[finite]), delay)
-    diagnosis = classify_matrix(delay)
+    diagnosis = classify_matrix(delay, cfg)
     if diagnosis.kind == Kind.COMM_SLOW:
         diagnosis = diagnosis._replace(kind=Kind.COMM_HANG)
     return diagnosis

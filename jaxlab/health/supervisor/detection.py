@@ -273,7 +273,7 @@ def locate(
     if diagnosis.kind == Kind.COMM_HANG:  # the ranks are stuck, so the agents probe
         delay = context.probe_links()
         context.add(RecordDelays(delay))
-        probed = slow_link.classify_hang(delay)
+        probed = slow_link.classify_hang(delay, context.settings.detect)
         is_explained = probed.kind == Kind.COMM_HANG
         return detectors, probed if is_explained else diagnosis._replace(scope="all")
     profiles = detectors.profiles

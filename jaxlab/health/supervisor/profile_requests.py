@@ -147,7 +147,8 @@ def _diagnose_links(
 ) -> tuple[Profiles, Diagnosis]:
     delay = protocol.decode_delays(body["delay"])
     context.add(RecordDelays(delay))
-    return profiles._replace(delay=delay), slow_link.classify_matrix(delay)
+    diagnosis = slow_link.classify_matrix(delay, context.settings.detect)
+    return profiles._replace(delay=delay), diagnosis
 
 
 def probe_hosts(
@@ -155,10 +156,10 @@ def probe_hosts(
 ) -> tuple[Profiles, Diagnosis | None]:
     """Locates slow links with the agents' probe; a second one must confirm them."""
     delay = np.minimum(context.probe_links(), PROBE_TIMEOUT_S)
-    if slow_link.classify_matrix(delay).kind == Kind.COMM_SLOW:
+    if slow_link.classify_matrix(delay, context.settings.detect).kind == Kind.COMM_SLOW:
         delay = np.minimum(context.probe_links(number=1), delay)
     profiles = profiles._replace(delay=delay)
-    diagnosis = slow_link.classify_matrix(delay)
+    diagnosis = slow_link.classify_matrix(delay, context.settings.detect)
     if diagnosis.kind != Kind.COMM_SLOW:
         return profiles, None
     context.add(RecordDelays(delay))

@@ -80,7 +80,7 @@ def _check_links(job: Job, slot: Slot, context: Context) -> str:
         return "a link to the job's hosts is down"
     if np.isnan(delay).all() and any(x.host != slot.host for x in job.members):
         return "its links could not be measured"
-    diagnosis = classify_matrix(delay)
+    diagnosis = classify_matrix(delay, context.settings.detect)
     if index in diagnosis.ranks or any(index in link for link in diagnosis.links):
         return "a link to the job's hosts is slow"
     return ""

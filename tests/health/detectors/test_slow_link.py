@@ -196,10 +196,14 @@ def test_hang_is_attributed_to_unreachable_links():
     slower = set_cells(healthy_delays(4, low=1.9e-3, high=2.2e-3), (1, 2), value=6.6e-3)
     cut = set_cells(slower, (0, 3), (3, 0), value=INF)
     assert classify_matrix(cut).links == ((0, 3), (1, 2), (3, 0))
-    assert classify_hang(cut)[:3] == (HANG, (), ((0, 3), (3, 0)))
-    assert classify_hang(slower)[:3] == (HANG, (), ((1, 2),))
-    assert classify_hang(set_cells(H4, (None, None), value=INF)).scope == "all"
-    assert classify_hang(H4).kind == HEALTHY
+    assert classify_hang(cut, DetectConfig())[:3] == (HANG, (), ((0, 3), (3, 0)))
+    assert classify_hang(slower, DetectConfig())[:3] == (HANG, (), ((1, 2),))
+    assert classify_hang(slower, DetectConfig(link_ratio=1e6)).kind == HEALTHY
+    assert (
+        classify_hang(set_cells(H4, (None, None), value=INF), DetectConfig()).scope
+        == "all"
+    )
+    assert classify_hang(H4, DetectConfig()).kind == HEALTHY
 
 
 def two_hosts(first, second, inside=0.05):

@@ -259,5 +259,5 @@ def _find_dead_links(context: Context) -> Diagnosis | None:
     delay = context.probe_links()
     if not np.isinf(delay).any():  # a slow link is no reason to end a phase
         return None
-    diagnosis = classify_hang(delay)
+    diagnosis = classify_hang(delay, context.settings.detect)
     return diagnosis if diagnosis.kind == Kind.COMM_HANG else None
