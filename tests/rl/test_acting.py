@@ -372,7 +372,7 @@ def test_a_stored_run_keeps_the_pages_of_its_release(release, expected, tmp_path
 def test_a_run_that_recorded_no_page_version_resumes_with_3(tmp_path):
     run = RLRun(out=str(tmp_path), policy=ElementPolicy())
     stored = config.to_json(resolve_defaults(run))
-    assert stored["envs"]["page_version"] == 4
+    assert stored["envs"]["page_version"] == 5
     stored["envs"]["page_version"] = None
     (tmp_path / "config.json").write_text(json.dumps(stored))
     assert resolve_defaults(adopt_stored_settings(run)).envs.page_version == 3

@@ -172,6 +172,23 @@ def test_control_under_a_fixed_bar_is_scrolled_out_of_it(app):
     solve(app, html, "window.ok", click("OK"), offscreen=True)
 
 
+def test_control_under_a_scrollbar_is_listed_but_not_for_a_stored_policy(
+    app, monkeypatch
+):
+    row = "<div style='height: 30px'><button style='height: 22px'>OK</button></div>"
+    rows = f"<div style='width: 900px'>{12 * row}</div>"
+    monkeypatch.setattr(app.env, "list_offscreen", True)
+
+    def count_buttons(height):
+        html = f"<div style='height: {height}px; overflow: auto'>{rows}</div>"
+        return len(show(app, html, offscreen=True).elements)
+
+    heights = 200, 210, 220
+    assert list(map(count_buttons, heights)) == [12, 12, 12]
+    monkeypatch.setattr(app.env, "page_version", 4)
+    assert min(map(count_buttons, heights)) == 11
+
+
 def test_events_are_real(app):
     html = """<input title=Name><button>Go</button><script>const seen = new Set();
         for (const type of ['mousemove', 'pointerdown', 'click', 'keydown', 'change'])

@@ -77,7 +77,7 @@ class PageEnv(BrowserEnv):
     by_element = False
     list_offscreen = False
     """Whether `page` also has the elements that scrolling would bring into view."""
-    page_version = 4
+    page_version = 5
     """The way in which elements are found and named; see `Envs.page_version`."""
     separates_cells = False
     """Whether a record's text has `elements.CELL_SEPARATOR` between its cells."""

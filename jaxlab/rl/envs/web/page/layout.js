@@ -31,6 +31,12 @@ const isUnderBar = (e, box) => {
   const bar = findAncestor(hitTest(...pointIn(box, 0.5, 0.5)), (p) => /fixed|sticky/.test(styleOf(p).position));
   return Boolean(bar) && !contains(bar, e) && widthOf(boxOf(bar)) > 4 * heightOf(boxOf(bar));
 };
+// Whether the scrollbar of a box around `e`, or of the window, covers the middle of a box.
+const isUnderScrollbar = (e, box) => {
+  const hit = hitTest(...pointIn(box, 0.5, 0.5));
+  if (!hit || hit === document.documentElement) return true;
+  return hit !== e && contains(hit, e) && /auto|scroll/.test(styleOf(hit).overflow);
+};
 
 // The element whose overflow applies to the window instead of itself.
 const findOverflowSource = () => {
@@ -145,7 +151,8 @@ const locate = ({ e, inside }, views, offscreen) => {
     if (!intersect(box, view.reach) || liveStyleOf(surface).pointerEvents === 'none') continue;
     const visible = intersect(box, view.clip);
     const isCut = areaOf(visible) < areaOf(intersect(box, view.reach)) / 2;
-    if (!isCut && !(view.scroller && isUnderBar(e, visible))) continue;
+    const isCovered = (view.scroller && isUnderBar(e, visible)) || (settings.version >= 5 && isUnderScrollbar(e, visible));
+    if (!isCut && !isCovered) continue;
     if (surface.checkVisibility({ visibilityProperty: true }) && isExposed(view.zone))
       return { box, offscreen: true };
   }
