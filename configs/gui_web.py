@@ -50,12 +50,14 @@ def config() -> RLRun:
         cloning=Cloning(
             updates=20,
             episodes=4 * len(TASKS),
+            entropy=0.3,  # keeps the alternatives to a replayed action alive
             optimizer=AdamW(lr=5e-3, weight_decay=0.0, schedule="constant", warmup=0),
         ),
-        rollout=Rollout(workers=1, buckets=(4,)),
+        # At temperature 1, a policy with that much entropy rarely solves a long task.
+        rollout=Rollout(workers=1, buckets=(4,), temperature=0.6),
         # Small groups cover more problems with the same number of steps.
         curation=Curation(n_max=4, max_rejected=8, own_seeds=True),
         objective=Objective(beta=0.0, passes=3, replay=64),
-        optimizer=AdamW(lr=2e-3, weight_decay=0.3, schedule="constant", warmup=5),
+        optimizer=AdamW(lr=6e-3, weight_decay=0.3, schedule="constant", warmup=5),
         checkpoint=Checkpoint(every=50),
     )

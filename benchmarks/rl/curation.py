@@ -5,19 +5,15 @@
 Each seed clones a few demonstrations (`start`). All its arms begin with those weights:
 
 - shipped: asynchronous RL as the config has it, up to its `max_env_steps`;
-- shipped_entropy (on request): `shipped` with an entropy bonus in replay;
 - replay_only: `shipped` without the policy gradient;
-- replay_entropy (on request): `replay_only` with that bonus. Each of its rollouts has
-  its own problem, since replay keeps only one success of a problem;
-- dart: `shipped` without replay;
-- demos: thorough behavior cloning on the demonstrations alone;
-- cloning (on request): as much on the demonstrations and every success of `shipped`;
-- none (on request): `dart` with its five techniques of curation off. It also gets as
-  many environment steps as the demonstrations have, since they fill the pool;
-- no_pool (on request): `dart` without the experience pool, and with those extra steps.
+- dart: the paper's method alone, without replay, and with one problem in a group;
+- no_rollouts, no_length, no_pool, no_entropy and no_importance: `shipped` without one
+  part of DART's curation;
+- start, and demos: thorough behavior cloning on the demonstrations alone;
+- cloning: as much on the demonstrations and every success of `shipped`.
 
-With `--rates`, each RL arm first tries every learning rate on seed 0 and on other
-evaluation episodes, and keeps the best.
+With `--temperatures`, each RL arm first tries every sampling temperature on seed 0 and
+on other evaluation episodes, and keeps the best.
 
 Every arm runs the same evaluation episodes. Those whose problem's hash occurs in the
 training of any reported arm of the seed are excluded, and counted. Differences are
@@ -68,49 +64,23 @@ from jaxlab.rl.evaluation.evaluate import load_policy
 from jaxlab.rl.training.update import clone_policy
 from jaxlab.system.flags import parse_options
 
-Arm = Literal[
-    "shipped",
-    "shipped_entropy",
-    "replay_only",
-    "replay_entropy",
-    "dart",
-    "demos",
-    "cloning",
-    "none",
-    "no_pool",
-]
 Decoding = Literal["greedy", "sampled"]
-NO_REPLAY = ("--objective.replay", "0")
-NO_CURATION = (
-    *("--curation.no-dynamic-rollouts", "--curation.no-dynamic-length"),
-    *("--curation.no-experience", "--curation.entropy-quantile", "0"),
-    *("--curation.importance-cap", "None"),
-)
-NO_GRADIENT = ("--objective.no-policy-gradient",)
-ENTROPY_BONUS = ("--cloning.entropy", "0.3")
 RL_FLAGS = {
     "shipped": (),
-    "shipped_entropy": ENTROPY_BONUS,
-    "replay_only": NO_GRADIENT,
-    "replay_entropy": (*NO_GRADIENT, *ENTROPY_BONUS, "--curation.own-seeds"),
-    "dart": NO_REPLAY,
-    "none": (*NO_REPLAY, *NO_CURATION),
-    "no_pool": (*NO_REPLAY, "--curation.no-experience"),
+    "replay_only": ("--objective.no-policy-gradient",),
+    "dart": ("--objective.replay", "0", "--curation.no-own-seeds"),
+    "no_rollouts": ("--curation.no-dynamic-rollouts",),
+    "no_length": ("--curation.no-dynamic-length",),
+    "no_pool": ("--curation.no-experience",),
+    "no_entropy": ("--curation.entropy-quantile", "0"),
+    "no_importance": ("--curation.importance-cap", "None"),
 }
-ARMS_WITHOUT_POOL = ("none", "no_pool")
 TUNING_SEED = 0
 FIRST_TUNING_EPISODE = 2_000_000
 CLONED_RUNS = {"demos": "start", "cloning": "shipped"}
 """The arms of behavior cloning, and the runs whose successes they clone."""
 TEMPERATURES = {"greedy": 0.0, "sampled": 1.0}
-COMPARISONS = [
-    *(("shipped", x) for x in ("start", "demos", "replay_only", "dart", "cloning")),
-    ("shipped", "replay_entropy"),
-    ("shipped_entropy", "replay_entropy"),
-    ("replay_only", "demos"),
-    *(("dart", x) for x in ("demos", "none", "no_pool", "replay_entropy")),
-    ("no_pool", "none"),
-]
+ARMS = ("start", *CLONED_RUNS, *RL_FLAGS)
 
 
 @dataclass(frozen=True)
@@ -123,8 +93,8 @@ class Options:
     """folder for runs and results; the same command resumes from it"""
     seeds: tuple[int, ...] = (1, 2, 3, 4, 5)
     """training seeds, fixed beforehand; the settings were chosen on seed 0"""
-    arms: tuple[Arm, ...] = ("shipped", "demos", "replay_only", "dart")
-    """the arms to evaluate besides the start"""
+    arms: tuple[str, ...] = ("start", "shipped", "replay_only", "dart")
+    """the arms to evaluate"""
     decodings: tuple[Decoding, ...] = ("greedy",)
     """how the evaluation chooses actions"""
     expert: bool = False
@@ -137,18 +107,18 @@ class Options:
     """seed of the first evaluation episode; the settings were chosen on lower ones"""
     cloning_updates: int = 1000
     """optimizer steps of the arms cloning and demos"""
-    rates: tuple[float, ...] = ()
-    """learning rates to choose from, for each RL arm; empty: the config's"""
+    temperatures: tuple[float, ...] = ()
+    """sampling temperatures to choose from, for each RL arm; empty: the config's"""
 
 
 class Study:
     """Trains and evaluates the arms; each has a folder or file in that of its seed."""
 
     def __init__(
-        self, options: Options, run: RLRun, env: Any, out: Path, rates: dict[str, float]
+        self, options: Options, run: RLRun, env: Any, out: Path, tuned: dict[str, float]
     ) -> None:
         self.options, self.run, self.env, self.out = options, run, env, out
-        self.rates = rates
+        self.temperatures = tuned
         self.policy = run.policy.build(env.observation_space)
         self.act = jax.jit(self.policy.act)
         self.specs = [
@@ -177,11 +147,9 @@ class Study:
             minutes = read_cost(start)["cpu_minutes"]
             copy_run(start, folder)
             budget = self.run.max_env_steps or 0
-            if arm in ARMS_WITHOUT_POOL:
-                budget += sum(demo.length for demo in read_successes(start))
             flags = ["--max-env-steps", budget, *RL_FLAGS[arm]]
-            if arm in self.rates:
-                flags += ["--optimizer.lr", self.rates[arm]]
+            if arm in self.temperatures:
+                flags += ["--rollout.temperature", self.temperatures[arm]]
         flags += ["--seed", seed, "--keep-blobs", None]
         minutes += measure_training(self.options.config, folder, *flags)
         with Store(folder) as store:
@@ -258,7 +226,6 @@ def read_successes(folder: Path) -> list[Trajectory]:
     with Store(folder) as store:
         rows = store.database.query(
             "SELECT path, sha256 FROM experience WHERE source != 'self' UNION"
-            " SELECT path, sha256 FROM replay WHERE source != 'self' UNION"
             f" SELECT path, sha256 FROM trajectory WHERE {IS_SUCCESS} ORDER BY path"
         )
         return [store.load(TrajectoryRef(0, 1.0, 0, *row)) for row in rows]
@@ -284,9 +251,9 @@ def summarize_seeds(seeds: list[dict[str, Any]], decoding: str) -> dict[str, Any
     """Returns each arm's success over the seeds, and the paired differences."""
     rates = {arm: [x[arm][decoding]["success"] for x in seeds] for arm in seeds[0]}
     summary = {arm: summarize(values) for arm, values in rates.items()}
-    for a, b in COMPARISONS:
-        if a in rates and b in rates:
-            summary[f"{a} - {b}"] = summarize_gain(rates[a], rates[b])
+    for arm in rates:
+        if arm != "shipped" and "shipped" in rates:
+            summary[f"shipped - {arm}"] = summarize_gain(rates["shipped"], rates[arm])
     return summary
 
 
@@ -296,7 +263,7 @@ def measure_missing(study: Study) -> bool:
     missing = [
         (seed, arm, decoding)
         for seed in options.seeds
-        for arm in ("start", *options.arms)
+        for arm in options.arms
         for decoding in options.decodings
         if not study.result_path(seed, arm, decoding).exists()
     ]
@@ -312,7 +279,7 @@ def score_seed(study: Study, seed: int) -> dict[str, Any]:
     """Returns the cost and the success on unseen problems of a seed's arms."""
     rows = {
         (arm, decoding): json.loads(study.result_path(seed, arm, decoding).read_text())
-        for arm in ("start", *study.options.arms)
+        for arm in study.options.arms
         for decoding in study.options.decodings
     }
     seen = {problem for row in rows.values() for problem in row["problems"]}
@@ -322,44 +289,35 @@ def score_seed(study: Study, seed: int) -> dict[str, Any]:
     return results
 
 
-def try_rate(
-    options: Options, run: RLRun, env: Any, out: Path, rate: float
+def try_temperature(
+    options: Options, run: RLRun, env: Any, out: Path, temperature: float
 ) -> dict[str, float]:
-    """Returns each RL arm's greedy success with a learning rate, on the tuning seed."""
+    """Returns each RL arm's greedy success at a temperature, on the tuning seed."""
     tuning = dataclasses.replace(options, first=FIRST_TUNING_EPISODE)
-    rates = {arm: rate for arm in options.arms if arm in RL_FLAGS}
-    study = Study(tuning, run, env, out / f"rate{rate}", rates)
+    tuned = {arm: temperature for arm in options.arms if arm in RL_FLAGS}
+    study = Study(tuning, run, env, out / f"temperature{temperature}", tuned)
     successes = {}
-    for arm in rates:
+    for arm in tuned:
         stage = TUNING_SEED, arm, "greedy"
         row = cache_json(study.result_path(*stage), partial(study.measure, *stage))
         successes[arm] = score_unseen(row["episodes"], set(row["problems"]))["success"]
     return successes
 
 
-def choose_rates(tuning: dict[float, dict[str, float]]) -> dict[str, float]:
-    """Returns each arm's best learning rate; the first one in a tie."""
+def choose_temperatures(tuning: dict[float, dict[str, float]]) -> dict[str, float]:
+    """Returns each arm's best temperature; the first one in a tie."""
     arms = {arm for successes in tuning.values() for arm in successes}
-    return {
-        arm: max(tuning, key=lambda rate: tuning[rate][arm]) for arm in sorted(arms)
-    }
+    return {arm: max(tuning, key=lambda x: tuning[x][arm]) for arm in sorted(arms)}
 
 
 def check_config(options: Options, run: RLRun) -> None:
     """Raises ConfigError if the config does not allow the chosen arms."""
-    pool = run.curation.experience * run.curation.per_task * len(run.envs.tasks)
-    keeps_demos = run.objective.replay or run.cloning.episodes <= pool
-    if not (run.max_env_steps and run.cloning.updates and keeps_demos):
+    if unknown := set(options.arms) - set(ARMS):
+        raise ConfigError(f"--arms has {sorted(unknown)}; choose from {ARMS}")
+    if not (run.max_env_steps and run.cloning.updates and run.objective.replay):
         raise ConfigError(
-            f"{options.config} needs max_env_steps, cloning.updates, and either replay "
-            "or an experience pool that holds all of cloning.episodes"
-        )
-    replay_arms = {"shipped_entropy", "replay_only", "replay_entropy", "dart"}
-    replay_arms &= set(options.arms)
-    if replay_arms and not run.objective.replay:
-        raise ConfigError(
-            f"{options.config} has no objective.replay, which the arms "
-            f"{sorted(replay_arms)} vary; set it, or choose other --arms"
+            f"{options.config} needs max_env_steps, cloning.updates and "
+            "objective.replay"
         )
 
 
@@ -370,11 +328,14 @@ def main(arguments: list[str]) -> None:
     check_config(options, run)
     use_compilation_cache()
     out = Path(options.out) / Path(options.config).stem
-    settings = [options.episodes, options.first, options.cloning_updates, options.rates]
+    settings = [options.episodes, options.first, options.cloning_updates]
+    settings.append(options.temperatures)
     open_results(out, [settings, to_json(run)])
     with contextlib.closing(make_env(run.envs)) as env:
-        tuning = {x: try_rate(options, run, env, out, x) for x in options.rates}
-        study = Study(options, run, env, out, choose_rates(tuning))
+        tuning = {
+            x: try_temperature(options, run, env, out, x) for x in options.temperatures
+        }
+        study = Study(options, run, env, out, choose_temperatures(tuning))
         if not measure_missing(study):
             return
         expert = None
@@ -386,7 +347,7 @@ def main(arguments: list[str]) -> None:
         "options": dataclasses.asdict(options),
         "expert": expert,
         "tuning": tuning,
-        "rates": study.rates,
+        "temperatures": study.temperatures,
         "summary": {name: summarize_seeds(seeds, name) for name in options.decodings},
         "cpu_minutes": {
             arm: summarize([seed[arm]["cpu_minutes"] for seed in seeds])

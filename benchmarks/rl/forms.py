@@ -124,13 +124,14 @@ def make_replay_arms() -> dict[str, RLRun]:
     gradient = replace(
         base,
         max_env_steps=12_000,
-        curation=Curation(n_max=4, max_rejected=8, own_seeds=True),
+        curation=Curation(n_max=4, max_rejected=8),
         objective=Objective(beta=0.0, passes=3, replay=64),
         optimizer=make_adam(0.02),
     )
     replay = replace(
         gradient,
         cloning=replace(base.cloning, entropy=0.25),
+        curation=replace(gradient.curation, own_seeds=True),
         # This holds the latest 24 successes of a task, or about that many.
         objective=Objective(
             beta=0.0, replay=16, replay_mib=0.05, policy_gradient=False
@@ -148,6 +149,7 @@ def make_shared_arms() -> dict[str, RLRun]:
     replay = replace(
         gradient,
         cloning=replace(base.cloning, entropy=0.3),
+        curation=replace(base.curation, own_seeds=True),
         objective=replace(base.objective, policy_gradient=False),
     )
     return {"shared_gradient": gradient, "shared_replay": replay}

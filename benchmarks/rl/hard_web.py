@@ -1,10 +1,9 @@
 """A config for `curation`: the two hardest tasks of gui_web, demonstrated twice each.
 
-Failures are frequent, and a group is eight rollouts of one problem, as in the paper:
+The recipe is that of gui_web:
 
     python -m benchmarks.rl.curation --config benchmarks/rl/hard_web.py \
-        --seeds 1 2 3 4 5 6 7 8 9 10 --episodes 40 --rates 0.002 0.006 \
-        --arms shipped_entropy replay_entropy dart no_pool none
+        --seeds 1 2 3 4 5 6 7 8 9 10 --episodes 40 --arms shipped replay_only
 """
 
 from dataclasses import replace
@@ -21,8 +20,6 @@ def config() -> RLRun:
     return replace(
         run,
         max_env_steps=3000,
-        groups=2,
         envs=replace(run.envs, tasks=TASKS, step_timeout=120.0),
         cloning=replace(run.cloning, episodes=2 * len(TASKS)),
-        curation=replace(run.curation, n_max=8, own_seeds=False),
     )

@@ -26,12 +26,13 @@ from jaxlab.models.vlm.image_processing import ImageConfig, smart_resize
 from jaxlab.models.vlm.vision_encoder import VisionSizes
 from jaxlab.overlap import aot_compile, target_mesh
 from jaxlab.overlap.analysis.aot import trace_for
-from jaxlab.rl.config import resolve_trainer_mesh
+from jaxlab.rl.config import RLRun, resolve_trainer_mesh
 from jaxlab.rl.data_manager.trajectory import Batch
 from jaxlab.rl.policies.api import ObservationHistory, Policy
 from jaxlab.rl.policies.vlm import policy, prompts
 from jaxlab.rl.policies.vlm.config import VLMSizes
 from jaxlab.rl.training import update as training_update
+from jaxlab.rl.training.minibatches import Minibatch
 from jaxlab.rl.training.sharding import fsdp_shardings
 from jaxlab.system.flags import parse_options
 
@@ -128,6 +129,15 @@ def build_policy(sizes: VLMSizes, rank: int, options: Options) -> Policy:
     return Policy(init, act, score, None, None, micro_batch_size=sizes.micro_batch_size)
 
 
+def update_once(run: RLRun, vlm: Policy, state: Any, batch: Batch) -> Any:
+    """Runs an update of one pass as a single program."""
+    options = {"score": vlm.score, "run": run, "size": vlm.micro_batch_size}
+    constants = training_update.precompute_batch(state, batch, **options)
+    tx = run.optimizer.build(run.steps)
+    minibatch = Minibatch(constants, batch)
+    return training_update.dart_step(state, minibatch, tx=tx, **options)
+
+
 def measure_memory(
     function: Callable[..., Any],
     shape: config.MeshShape,
@@ -182,8 +192,9 @@ def main(arguments: list[str]) -> None:
     for rank in options.ranks:
         vlm_policy = build_policy(run.policy, rank, options)
         params = jax.eval_shape(vlm_policy.init, jax.random.key(0))
-        init, update = training_update.build_learner(run, vlm_policy)
+        init, _ = training_update.build_learner(run, vlm_policy)
         state = jax.eval_shape(init, params)
+        update = jax.jit(partial(update_once, run, vlm_policy), donate_argnums=0)
         mesh = resolve_trainer_mesh(run)
         mesh = dataclasses.replace(mesh, fsdp=options.devices or mesh.fsdp)
         if rank:

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from gymnasium import Space
 
 from jaxlab import config, config_resume
-from jaxlab.config_json import check_secrets, read_json
+from jaxlab.config_json import check_secrets, get_recorded, read_json
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.rl import messages, protocol
 from jaxlab.rl.config import RLRun, normalize_out, resolve_defaults, validate
@@ -30,7 +30,7 @@ from jaxlab.rl.dashboard.metrics import (
     table_rows,
 )
 from jaxlab.rl.dashboard.server import serve
-from jaxlab.rl.data_manager import identity, queries, retention
+from jaxlab.rl.data_manager import identity, pool, queries, retention
 from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.data_manager.trajectory import Trajectory
 from jaxlab.rl.env_cluster.factory import describe_lower_limit, make_env
@@ -134,6 +134,10 @@ def train(
             config_resume.check_settings(run, read_json(out / "config.json"), step)
         with Store(out, run.store) as store:
             identity.claim_rows(store.folder, store.database)
+            pool.merge_replay_table(store)
+            stored = read_json(out / "config.json")["objective"]
+            if run.objective.replay and not get_recorded(stored, "replay"):
+                pool.add_stored_successes(store)
             transfer.import_recordings(run, store)
             if not needs_expert and transfer.lacks_demonstrations(run, store):
                 probe_env(run)  # no recording was usable, so an expert is needed
@@ -431,7 +435,6 @@ class MainLoop:
             return
         values = {f"rl/{name}": value for name, value in body["metrics"].items()}
         values |= {f"rl/{name}": value for name, value in body["figures"].items()}
-        values.pop("rl/success", None)  # the learner's covers only the trained steps
         values |= self.stats.scalars(self.coordinator)
         self._writer.scalars(self.step, values)
         now = time.monotonic()

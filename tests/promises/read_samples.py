@@ -19,6 +19,7 @@ import shutil
 import subprocess
 import sys
 import tarfile
+import tempfile
 import threading
 import time
 from collections import Counter
@@ -662,7 +663,7 @@ def import_recordings(config_file: str) -> list[Any]:
     """Returns the demonstrations that a new run makes of the recordings."""
     from jaxlab import config
     from jaxlab.rl.config import resolve_defaults
-    from jaxlab.rl.data_manager import replay_index
+    from jaxlab.rl.data_manager import pool
     from jaxlab.rl.data_manager.store import Store
     from jaxlab.rl.recording import transfer
 
@@ -673,7 +674,7 @@ def import_recordings(config_file: str) -> list[Any]:
     run = dataclasses.replace(run, out=f"{run.out}-new")
     with Store(run.out) as store:
         transfer.import_recordings(run, store)
-        demos = [store.load(entry) for entry in replay_index.list_entries(store)]
+        demos = [store.load(entry) for entry in pool.list_entries(store)]
     return sorted((demo.task, len(demo.tokens)) for demo in demos)
 
 
@@ -1365,11 +1366,16 @@ def compare_further() -> dict[str, Any]:
 
 def list_replay(folder: str) -> list[tuple[str, str]]:
     """Returns the source and the actions of each success that a run replays."""
-    from jaxlab.rl.data_manager import replay_index
+    from jaxlab.rl.data_manager import pool
     from jaxlab.rl.data_manager.store import Store
 
+    # Training migrates the store, but reading it must not.
+    with tempfile.TemporaryDirectory() as copy:
+        shutil.copytree(folder, copy, dirs_exist_ok=True)
+        with Store(copy) as store:
+            pool.merge_replay_table(store)
+            entries = pool.list_entries(store)
     with Store(folder) as store:
-        entries = replay_index.list_entries(store)
         return sorted((x.source, checksum(store.load(x).tokens)) for x in entries)
 
 

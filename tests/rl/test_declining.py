@@ -42,7 +42,7 @@ from jaxlab.rl.recording.encoding import Encoder
 from jaxlab.rl.recording.session import Session
 from jaxlab.rl.stored_settings import adopt_stored_settings
 from jaxlab.rl.training.contrast_copies import Contrasts
-from jaxlab.rl.training.replay import ReplayBuffer
+from jaxlab.rl.training.pool import PoolCache
 from jaxlab.rl.training.update import clone_policy, select_demonstrations
 from tests.rl.support.simulated_list import SimulatedList
 
@@ -339,7 +339,7 @@ def test_replay_holds_the_same_copies_after_a_resume(demonstrations, tmp_path):
     with Store(tmp_path) as store:
         for demo in demonstrations[:2]:
             store.add_experience(demo, replay=True)
-        buffers = [ReplayBuffer(run, store, 1, pytest.fail) for _ in range(2)]
+        buffers = [PoolCache(run, store, 1, pytest.fail) for _ in range(2)]
         for buffer in buffers:
             buffer.refresh()
     first, second = (buffer.successes["delete"][0] for buffer in buffers)

@@ -26,8 +26,7 @@ def delete_orphan_blobs(store: Store) -> int:
 def prune_blobs(store: Store, keep: int, limit: int = 500) -> int:
     """Deletes up to `limit` blobs of used or dropped trajectories; returns the count.
 
-    Rows stay, as do the blobs of the experience pool, of replay, and of the latest
-    `keep` rollouts.
+    Rows stay, as do the blobs of the experience pool and of the latest `keep` rollouts.
     """
     with store.database.transaction() as tx:
         rows = tx.fetch_all(
@@ -36,7 +35,6 @@ def prune_blobs(store: Store, keep: int, limit: int = 500) -> int:
             " AND rollout <= (SELECT MAX(rollout) FROM trajectory) - ?"
             " AND grouping.state IN ('USED', 'STALE', 'REJECTED')"
             " AND path NOT IN (SELECT path FROM experience)"
-            " AND path NOT IN (SELECT path FROM replay)"
             " ORDER BY rollout LIMIT ?",
             *(keep, limit),
         )

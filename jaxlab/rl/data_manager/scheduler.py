@@ -141,7 +141,7 @@ def make_group_filter(
     ) -> GroupDecision:
         injected = None
         if curation.experience and needs_experience(successes or rewards):
-            entries = pool()
+            entries = _select_injectable(pool(), curation.per_task)
             items = tuple(
                 Experience(task, str(x.id), Source(x.source), x.version, x.injected)
                 for x in entries
@@ -161,6 +161,12 @@ def make_group_filter(
         return GroupDecision(keep, injected if keep else None)
 
     return filter_group
+
+
+def _select_injectable(entries: list[PoolEntry], count: int) -> list[PoolEntry]:
+    """Returns the entries that `pool_add` would keep at this capacity, in order."""
+    ranked = sorted(entries, key=lambda x: (x.source != "self", x.version, x.id))
+    return sorted(ranked[-count:])
 
 
 class RolloutScheduler:

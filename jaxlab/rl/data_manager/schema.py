@@ -55,6 +55,7 @@ CREATE TABLE IF NOT EXISTS problem (
 CREATE TABLE IF NOT EXISTS event (
     id AUTOKEY, at REAL NOT NULL, kind TEXT NOT NULL, body TEXT NOT NULL)
 """
+"""The table `replay` has rows only in older stores; see `pool.merge_replay_table`."""
 IS_SUCCESS = (
     "(trajectory.reward >= 1 OR EXISTS (SELECT 1 FROM flagged_success"
     " WHERE flagged_success.rollout = trajectory.rollout))"
@@ -93,15 +94,6 @@ class PoolEntry(NamedTuple):
     version: int
     injected: int
     steps: int
-    path: str
-    sha256: str
-
-
-class ReplayEntry(NamedTuple):
-    """A reference to a successful trajectory that replay may clone."""
-
-    task: str
-    source: str
     path: str
     sha256: str
 

@@ -30,7 +30,6 @@ from jaxlab.rl.data_manager.schema import (
     GroupDecision,
     Lease,
     PoolEntry,
-    ReplayEntry,
     RolloutRequest,
     TrajectoryRef,
 )
@@ -170,7 +169,7 @@ class Store:
     ) -> bool:
         """Writes a trajectory's rows (the second half of `put`).
 
-        With `replay`, a success is also listed for replay.
+        `experience` and `replay` are the `per_task` and `replay` of `add_experience`.
         """
         traj = trajectory
         rollout = trajectory.id
@@ -378,7 +377,7 @@ class Store:
 
     # ---------------------------------------------------- blobs and experience
 
-    def load(self, entry: TrajectoryRef | PoolEntry | ReplayEntry) -> Trajectory:
+    def load(self, entry: TrajectoryRef | PoolEntry) -> Trajectory:
         """Loads a blob; raises ValueError if corrupt, FileNotFoundError if deleted."""
         return decode(read_blob(self.folder / entry.path, entry.sha256))
 
@@ -388,9 +387,10 @@ class Store:
     ) -> bool:
         """Adds a demonstration or another run's success to the pool; True if new.
 
-        Beyond `per_task` entries, it evicts as `pool_add` does; None: the pool is left
-        as it is. With `replay`, the success is also listed for replay. Any
-        positive reward is taken for a success; raises ValueError if it is 0.
+        Beyond `per_task` entries, it evicts as `pool_add` does, but never a user's
+        episode; None: only such an episode is added. With `replay`, any success is
+        added, and the trainer evicts. Any positive reward is taken for a success;
+        raises ValueError if it is 0.
         """
         if 0 < trajectory.reward < 1:
             trajectory = trajectory._replace(flagged_success=True)
@@ -443,13 +443,7 @@ class Store:
             " AND (longest IS NULL OR longest < ?)",
             *(traj.length, traj.task, traj.length),
         )
-        if replay or traj.source == "human":  # a user's episode cannot be made again
-            tx.execute(
-                "INSERT INTO replay (task, source, path, sha256) VALUES (?, ?, ?, ?)"
-                " ON CONFLICT DO NOTHING",
-                *(traj.task, traj.source, path, sha256),
-            )
-        if per_task is None:
+        if per_task is None and not replay and traj.source != "human":
             return False
         new = tx.execute(
             "INSERT INTO experience (task, source, version, steps, path, sha256,"
@@ -457,13 +451,15 @@ class Store:
             *(traj.task, traj.source, int(traj.version.min()), traj.length),
             *(path, sha256, self._clock()),
         )
-        # Evicts as `curation.pool_add` does: the policy's own, oldest first.
-        tx.execute(
-            "DELETE FROM experience WHERE id IN (SELECT id FROM experience"
-            " WHERE task = ? ORDER BY CASE WHEN source = 'self' THEN 1 ELSE 0 END,"
-            " version DESC, id DESC LIMIT 1000000 OFFSET ?)",
-            *(traj.task, per_task),
-        )
+        if per_task is not None and not replay:
+            # As in `pool_add`, the policy's own go first, oldest first. A user's
+            # episode cannot be made again, so it stays.
+            tx.execute(
+                "DELETE FROM experience WHERE source != 'human' AND id IN (SELECT id"
+                " FROM experience WHERE task = ? ORDER BY source = 'self',"
+                " version DESC, id DESC LIMIT 1000000 OFFSET ?)",
+                *(traj.task, per_task),
+            )
         return bool(new)
 
     # ------------------------------------------------------ tasks and events

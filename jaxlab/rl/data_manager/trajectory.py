@@ -21,6 +21,7 @@ from numpy.typing import DTypeLike
 
 from jaxlab.errors import UserError
 from jaxlab.rl import messages
+from jaxlab.rl.envs.elements import hash_problem
 from jaxlab.rl.policies.api import ObservationHistory
 from jaxlab.system.files import write_bytes
 
@@ -304,6 +305,9 @@ class Batch(NamedTuple):
     last, padded with -1. None: the policy has no history"""
     temperature: np.ndarray | None = None
     """float32 [step]: the temperature to score each step at; None: 1 throughout"""
+    is_beaten: np.ndarray | None = None
+    """bool [step]: whether the group has a better rollout of the same problem; None:
+    each group has one problem"""
 
 
 def collate(
@@ -328,8 +332,9 @@ def collate(
     pieces = []
     start = 0
     for index, group in enumerate(groups):
-        for traj in group:
+        for traj, is_beaten in zip(group, _find_beaten(group), strict=True):
             piece = _to_batch(traj, group=index, version=version)
+            piece = piece._replace(is_beaten=np.full(traj.length, is_beaten))
             if screens > 1:
                 piece = piece._replace(seen=_index_history(start, traj.length, screens))
             pieces.append(piece)
@@ -354,7 +359,22 @@ def collate(
         lag=join("lag"),
         seen=join("seen", padding=-1) if screens > 1 else None,
         temperature=join("temperature", padding=1) if has_temperature else None,
+        is_beaten=join("is_beaten", padding=False),
     )
+
+
+def _find_beaten(group: Sequence[Trajectory]) -> np.ndarray:
+    """Returns bool [trajectory]: whether another did better on the same problem.
+
+    Two problems are the same if their seeds or their first observations are.
+    """
+    rewards = np.array([traj.reward for traj in group])
+    seeds = np.array([traj.seed for traj in group])
+    is_same = seeds[:, None] == seeds[None]
+    if not is_same.all():  # hashing reads each first screenshot
+        hashes = np.array([hash_problem(x.text, x.images[0]) for x in group])
+        is_same |= hashes[:, None] == hashes[None]
+    return (is_same & (rewards[:, None] < rewards[None])).any(axis=1)
 
 
 def _to_batch(traj: Trajectory, group: int, version: int) -> Batch:

@@ -143,10 +143,10 @@ class Policy(NamedTuple):
 
 
 class Learner(NamedTuple):
-    """The training update as pure functions, without I/O."""
+    """The training update, without I/O."""
 
     init: Callable[[Any], Any]
     """`init(params) -> state`; `state.params` are the weights to publish."""
-    update: Callable[[Any, Any], tuple[Any, dict[str, Any]]]
-    """`update(state, batch) -> (state, metrics)`; jitted, and donates `state`. Metrics
-    are scalars, logged as `rl/<name>`. The `logp` of demonstrations is NaN."""
+    update: Callable[..., tuple[Any, dict[str, float]]]
+    """`update(state, batch, sample_pool=None) -> (state, metrics)`; donates `state`.
+    `batch` has the update's groups, or is None. Metrics are logged as `rl/<name>`."""

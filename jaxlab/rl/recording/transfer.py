@@ -64,8 +64,7 @@ def import_recordings(run: RLRun, store: Store) -> None:
             )
         return
     demos = _encode_archive(run, archive)
-    per_task = run.curation.per_task if run.curation.experience else None
-    changes = demonstrations.replace_recordings(store, demos, per_task)
+    changes = demonstrations.replace_recordings(store, demos)
     has_cloned = queries.latest_version(store.database) is not None
     if demos and not run.cloning.updates and not run.objective.replay:
         logger.warning(

@@ -30,7 +30,7 @@ from jaxlab.parallel.multihost import broadcast_from_process_0
 from jaxlab.rl.config import DECLINING_VERSIONS, Cloning, Envs, RLRun
 from jaxlab.rl.data_manager import demonstrations
 from jaxlab.rl.data_manager.scheduler import NUM_TRAINING_SEEDS
-from jaxlab.rl.data_manager.schema import ReplayEntry
+from jaxlab.rl.data_manager.schema import PoolEntry
 from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.data_manager.trajectory import Trajectory
 from jaxlab.rl.env_cluster.factory import make_env
@@ -139,7 +139,7 @@ def _derive_contrasts(
 
 
 def _find_expert_tasks(
-    run: RLRun, tasks: Sequence[str], entries: Sequence[ReplayEntry]
+    run: RLRun, tasks: Sequence[str], entries: Sequence[PoolEntry]
 ) -> list[str]:
     """Returns those of `tasks` that have an expert, given a user's episodes."""
     if not entries:  # the launcher has checked that there is an expert
@@ -206,11 +206,9 @@ def _collect(
         )
         for count, demo in enumerate(demos, 1):
             solved[demo.task].append(demo.is_success)
-            if demo.is_success and pool_quota[demo.task]:
+            if demo.is_success and (fills_replay or pool_quota[demo.task] > 0):
                 pool_quota[demo.task] -= 1
                 store.add_experience(demo, per_task, fills_replay)
-            elif demo.is_success and fills_replay:
-                store.add_experience(demo, None, replay=True)
             is_last = count == config.episodes
             if is_last or time.monotonic() - last_report > REPORT_INTERVAL_S:
                 last_report = time.monotonic()

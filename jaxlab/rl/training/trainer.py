@@ -37,7 +37,7 @@ from jaxlab.health.worker import Monitor, monitor
 from jaxlab.parallel.multihost import broadcast_from_process_0, on_all_processes
 from jaxlab.rl import messages, protocol
 from jaxlab.rl.config import RLRun
-from jaxlab.rl.data_manager import queries, replay_index
+from jaxlab.rl.data_manager import pool, queries
 from jaxlab.rl.data_manager.scheduler import make_group_filter
 from jaxlab.rl.data_manager.schema import GroupDecision, Lease, PoolEntry, TrajectoryRef
 from jaxlab.rl.data_manager.store import Store
@@ -217,8 +217,8 @@ class Trainer:
     ) -> None:
         from jaxlab.parallel.distributed import find_unused_accelerator
         from jaxlab.rl.training import update
+        from jaxlab.rl.training.pool import PoolCache
         from jaxlab.rl.training.publisher import Publisher
-        from jaxlab.rl.training.replay import ReplayBuffer
 
         if message := find_unused_accelerator():
             channel.send("line", {"line": f"warning: {message}"})
@@ -236,10 +236,7 @@ class Trainer:
             encode = sharding.encode_locally(self.policy.encode)
             self.policy = self.policy._replace(encode=encode)
         self.learner = update.build_learner(self.run, self.policy)
-        self.replay_step = update.build_replay_step(self.run, self.policy)
-        self.replay = ReplayBuffer(
-            self.run, store, self.policy.history_length, self._log
-        )
+        self.pool = PoolCache(self.run, store, self.policy.history_length, self._log)
         self.padded_size = update.padded_batch_size
         self.key = jax.random.key(self.run.seed)
         self.env_steps = 0  # counted only if `max_env_steps` is set
@@ -281,8 +278,6 @@ class Trainer:
             check_free_space(checkpoints, _replace_frozen(self.abstract, None))
             restored = self._restore(checkpoints)
             self.state, self.step = restored or (self._initial_state(), 0)
-            if run.objective.replay and jax.process_index() == 0:
-                replay_index.add_stored_successes(self.store)
             self.version = broadcast_from_process_0(self._release_leases)
             env_steps = queries.count_env_steps(self.store.database)
             at_launch = self.env_steps_at_launch
@@ -436,12 +431,12 @@ class Trainer:
         group: int,
         task: str,
         rewards: Sequence[float],
-        pool: Callable[[], list[PoolEntry]],
+        read_pool: Callable[[], list[PoolEntry]],
     ) -> GroupDecision:
         """Applies curation to a ready group, and explains a long wait to the user."""
         successes = queries.group_successes(self.store.database, group)
         decide = make_group_filter(self.run.curation, self.version, self.run.seed)
-        decision = decide(group, task, rewards, pool, successes)
+        decision = decide(group, task, rewards, read_pool, successes)
         wait.best = max(wait.best, *rewards)
         self.solved_streak = self.solved_streak + 1 if all(successes) else 0
         if decision.keep:
@@ -454,7 +449,7 @@ class Trainer:
         return decision
 
     def _can_replay(self) -> bool:
-        return self.run.objective.replay > 0 and replay_index.has_entries(self.store)
+        return self.run.objective.replay > 0 and pool.has_entries(self.store)
 
     def _find_stop_reason(self, accept_partial: bool) -> str:
         """Returns the reason to end the run before `steps`; empty if there is none."""
@@ -495,9 +490,7 @@ class Trainer:
             groups = []
             for group in lease.groups:
                 groups.append([self.store.load(entry) for entry in group])
-        metrics = self._train_on_replay() if self.run.objective.replay else {}
-        if groups and self.run.objective.policy_gradient:
-            metrics |= self._train_on_groups(groups)
+        metrics = self._train(groups)
         self.step += 1
         figures = self._describe_batch(lease, groups)  # before the version changes
         with self.health.section("publish"):
@@ -516,35 +509,28 @@ class Trainer:
         self._send("trained", body)
         return True
 
-    def _train_on_replay(self) -> dict[str, float]:
-        """Takes `objective.replay` optimizer steps, if there is any success yet."""
-        encode = self.policy.encode
-        with self.health.pause("replay"):  # it reads as many blobs as have succeeded
-            self.replay.refresh(encode and partial(encode, self.state.params))
-        metrics = self.replay.compute_metrics()
-        replay_step = self.health.wrap(self.replay_step)
-        history = []
-        for batch in self.replay.sample(self.step):
-            self.state, step_metrics = replay_step(self.state, batch)
-            # Waiting for each step keeps a single batch in memory.
-            history.append(jax.device_get(step_metrics))
-        if history:
-            for name in "loss", "entropy":
-                metrics[name] = float(np.mean([values[name] for values in history]))
-        return {f"replay/{name}": float(value) for name, value in metrics.items()}
-
-    def _train_on_groups(self, groups: list[list[Trajectory]]) -> dict[str, float]:
-        """Runs DART's update."""
-        with self.health.section("input"):
-            steps = sum(traj.length for traj in chain.from_iterable(groups))
-            batch = collate(
-                groups,
-                version=self.version,
-                steps=self.padded_size(steps),
-                screens=self.policy.history_length,
-            )
-        self.state, metrics = self.health.wrap(self.learner.update)(self.state, batch)
-        return {name: float(value) for name, value in metrics.items()}
+    def _train(self, groups: list[list[Trajectory]]) -> dict[str, float]:
+        """Trains on the groups and on the experience pool; returns the metrics."""
+        batch = None
+        if groups and self.run.objective.policy_gradient:
+            with self.health.section("input"):
+                steps = sum(traj.length for traj in chain.from_iterable(groups))
+                batch = collate(
+                    groups,
+                    version=self.version,
+                    steps=self.padded_size(steps),
+                    screens=self.policy.history_length,
+                )
+        sizes = {}
+        if self.run.objective.replay:
+            encode = self.policy.encode
+            with self.health.pause("replay"):  # it reads each new success
+                self.pool.refresh(encode and partial(encode, self.state.params))
+            sizes = self.pool.compute_metrics()
+        sample_pool = self.pool.sample if self.pool.successes else None
+        update = self.health.wrap(self.learner.update)
+        self.state, metrics = update(self.state, batch, sample_pool)
+        return metrics | {f"replay/{name}": float(x) for name, x in sizes.items()}
 
     def _describe_batch(
         self, lease: Lease, groups: list[list[Trajectory]]

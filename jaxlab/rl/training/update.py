@@ -1,9 +1,9 @@
 """Pure update functions for DART's objective and for behavior cloning.
 
-An update takes a batch of complete groups. It first computes what does not depend on
-the changing weights (advantages, the entropy mask, and the old and reference
-log-probabilities), then takes `objective.passes` optimizer steps. Under `jax.set_mesh`
-the state and each micro-batch are sharded, with the same results.
+An update first computes what does not depend on the changing weights: the advantages
+of its groups, the entropy mask, and the old and reference log-probabilities. Each
+optimizer step then descends `dart_loss` on one of `deal_minibatches`. Under
+`jax.set_mesh` the state and each micro-batch are sharded, with the same results.
 """
 
 import math
@@ -28,7 +28,7 @@ from jaxlab.parallel.mesh import constrain
 from jaxlab.rl.algorithm.advantage import stepwise_advantage
 from jaxlab.rl.algorithm.curation import entropy_mask
 from jaxlab.rl.algorithm.loss import dart_loss
-from jaxlab.rl.config import Cloning, Curation, Objective, RLRun
+from jaxlab.rl.config import Cloning, RLRun
 from jaxlab.rl.data_manager.trajectory import (
     Batch,
     Trajectory,
@@ -37,15 +37,20 @@ from jaxlab.rl.data_manager.trajectory import (
     padded_size,
 )
 from jaxlab.rl.policies.api import Learner, Policy, Scores
+from jaxlab.rl.rollout_service.weight_store import gather_to_host
 from jaxlab.rl.training import batching
+from jaxlab.rl.training.minibatches import (
+    BatchConstants,
+    Minibatch,
+    PoolSampler,
+    deal_minibatches,
+)
 from jaxlab.rl.training.sharding import (
     constrain_state,
     count_batch_shards,
     create_sharded,
 )
-from jaxlab.system import logs
 
-logger = logs.get_logger(__name__)
 ScoreFn = Callable[..., Scores]
 """The signature of `Policy.score`."""
 
@@ -54,6 +59,9 @@ CPU_MICROBATCH = 4
 _MIN_PADDED_STEPS = 32
 _MIN_PADDED_STEPS_ON_CPU = 512
 """Batches are padded to these sizes times a power of 2; see `padded_batch_size`."""
+_LOSS_MEANS = ("policy_loss", "kl", "ratio", "clipped_low", "clipped_high")
+_LOSS_MEANS += ("weight", "truncated", "advantage")
+"""The metrics of `dart_loss` that are logged as they are."""
 
 
 class LearnerState(NamedTuple):
@@ -69,89 +77,66 @@ class LearnerState(NamedTuple):
         return full_params(self.train)
 
 
-class BatchConstants(NamedTuple):
-    """Per-batch values that stay constant during an update."""
+class Tally(NamedTuple):
+    """Metrics in a form that combines over micro-batches and optimizer steps."""
 
-    logp_old: jax.Array | None
-    """float32 [step, token]; None: use the current parameters' log-probabilities"""
-    logp_ref: jax.Array | None
-    """float32 [step, token]"""
-    advantage: jax.Array
-    """float32 [step]"""
-    keep: jax.Array
-    """bool [step]: the steps to train on"""
+    means: dict[str, tuple[Any, Any]]
+    """The sum and the count of each mean."""
+    maxima: dict[str, Any]
 
 
 def build_learner(run: RLRun, policy: Policy) -> Learner:
-    """Builds a run's `init` and jitted `update`, which use the mesh they are called on.
-
-    With `encode` or `responses_per_prompt`, `update` begins with work on the host.
-    """
-    tx = _build_optimizer(run)
+    """Builds a run's `init` and `update`, which use the mesh they are called on."""
+    objective = run.objective
+    passes = objective.passes if objective.policy_gradient else 0
+    tx = run.optimizer.build(max(run.steps, 1) * (passes + objective.replay))
     score = policy.score
     size = policy.micro_batch_size
-    block = policy.responses_per_prompt
+    # The steps of a minibatch with replay rarely share a prompt.
+    block = 1 if objective.replay else policy.responses_per_prompt
     if block > 1:
         assert policy.score_shared is not None
         score = partial(batching.score_blocks, policy.score_shared, block)
         if size or kernels.on_cpu():
             # A micro-batch must not split a block of responses to one prompt.
             size = math.ceil((size or CPU_MICROBATCH) / block) * block
-    options = {"objective": run.objective, "curation": run.curation, "size": size}
-    update = partial(dart_update, score=score, tx=tx, **options)
-    # With compiler options, it cannot be nested in another jit.
+    # With compiler options, a function cannot be nested in another jit.
     is_tuned = block > 1 and kernels.on_cpu()
     xla = cpu_compiler_options(compute_dtype(run.policy)) if is_tuned else None
-    update = jax.jit(update, donate_argnums=0, compiler_options=xla)
+    options = {"score": score, "run": run, "size": size}
+    precompute = jax.jit(partial(precompute_batch, **options), compiler_options=xla)
+    take_step = partial(dart_step, tx=tx, **options)
+    take_step = jax.jit(take_step, donate_argnums=0, compiler_options=xla)
 
     def init(params: chex.ArrayTree) -> LearnerState:
         train = _init_train_state(cast_frozen(run, params), tx)
         # The update donates the state, and one buffer cannot be donated twice.
-        reference = jax.tree.map(jnp.copy, train.params) if run.objective.beta else None
+        reference = jax.tree.map(jnp.copy, train.params) if objective.beta else None
         return LearnerState(train, reference)
 
-    def prepare_and_update(
-        state: LearnerState, batch: Batch
-    ) -> tuple[LearnerState, dict[str, jax.Array]]:
+    def prepare(state: LearnerState, batch: Batch) -> Minibatch:
         if policy.encode is not None:
             batch = batching.encode_screens(batch, partial(policy.encode, state.params))
         if block > 1:
             batch = batching.sort_by_prompt(batch, block, padded_batch_size)
-        return update(state, batch)
+        return Minibatch(precompute(state, batch), batch)
 
-    is_plain = policy.encode is None and block == 1
-    return Learner(
-        partial(create_sharded, init), update if is_plain else prepare_and_update
-    )
+    def update(
+        state: LearnerState, batch: Batch | None, sample_pool: PoolSampler | None = None
+    ) -> tuple[LearnerState, dict[str, float]]:
+        groups = None if batch is None else prepare(state, batch)
+        rng = np.random.default_rng((run.seed, gather_to_host(state.train.step).item()))
+        tallies = []
+        metrics = {}
+        for minibatch in deal_minibatches(run, groups, sample_pool, rng):
+            state, tally, metrics = take_step(state, minibatch)
+            # Waiting for each step keeps a single minibatch in memory.
+            tallies.append(jax.device_get(tally))
+        metrics = {name: float(value) for name, value in metrics.items()}
+        metrics |= summarize_tallies(tallies)
+        return state, metrics if groups is None else metrics | _describe_groups(groups)
 
-
-def build_replay_step(
-    run: RLRun, policy: Policy
-) -> Callable[[LearnerState, Batch], tuple[LearnerState, dict[str, jax.Array]]]:
-    """Builds a jitted `cloning_step` that shares the learner's optimizer and state."""
-    clone = partial(
-        cloning_step,
-        score=policy.score,
-        tx=_build_optimizer(run),
-        size=policy.micro_batch_size,
-        entropy_coef=run.cloning.entropy,
-    )
-    clone = jax.jit(clone, donate_argnums=0)
-
-    def replay_step(
-        state: LearnerState, batch: Batch
-    ) -> tuple[LearnerState, dict[str, jax.Array]]:
-        train, metrics = clone(state.train, batch)
-        return state._replace(train=train), metrics
-
-    return replay_step
-
-
-def _build_optimizer(run: RLRun) -> optax.GradientTransformation:
-    objective = run.objective
-    passes = objective.passes if objective.policy_gradient else 0
-    # The schedule counts optimizer steps: one for each pass and each replay batch.
-    return run.optimizer.build(max(run.steps, 1) * (passes + objective.replay))
+    return Learner(partial(create_sharded, init), update)
 
 
 def full_params(train: TrainState) -> optax.Params:
@@ -202,21 +187,20 @@ def padded_batch_size(steps: int) -> int:
 
 
 def precompute_batch(
-    params: optax.Params,
-    reference: optax.Params | None,
+    state: LearnerState,
     batch: Batch,
     *,
     score: ScoreFn,
-    curation: Curation,
-    multi_pass: bool = True,
+    run: RLRun,
     size: int | None = None,
 ) -> BatchConstants:
     """Computes the values that stay constant while a batch of groups is trained on.
 
-    Without `multi_pass` the batch is used once, so the gradient's forward pass already
-    yields the old log-probabilities. `size` is the micro-batch size.
+    `size` is the micro-batch size; see `_microbatched`.
     """
-    valid = jnp.asarray(batch.mask).any(1)
+    batch = jax.tree.map(jnp.asarray, batch)
+    valid = batch.mask.any(1)
+    score = _bind_frozen(score, state.train)
 
     def logp(theta: optax.Params) -> jax.Array:
         def on_microbatch(subset: Batch) -> tuple[None, jax.Array]:
@@ -225,171 +209,163 @@ def precompute_batch(
         _, stacked = _microbatched(on_microbatch, batch, valid, size)
         return stacked.reshape(-1, stacked.shape[-1])[: len(valid)]
 
+    advantage = stepwise_advantage(batch.reward, batch.group, mask=valid)
+    if batch.is_beaten is not None:
+        # A better result on another problem does not show that an action was wrong.
+        advantage = jnp.where(batch.is_beaten, advantage, jnp.maximum(advantage, 0))
+    # In an update of one optimizer step, its forward pass yields the old policy.
+    is_single_step = run.objective.passes + run.objective.replay == 1
+    quantile = run.curation.entropy_quantile
     return BatchConstants(
-        logp(params) if multi_pass else None,
-        None if reference is None else logp(reference),
-        stepwise_advantage(batch.reward, batch.group, mask=valid),
-        entropy_mask(batch.entropy, batch.group, curation.entropy_quantile, mask=valid),
+        logp_old=None if is_single_step else logp(state.train.params),
+        logp_ref=None if state.reference is None else logp(state.reference),
+        advantage=advantage,
+        keep=entropy_mask(batch.entropy, batch.group, quantile, mask=valid),
+        is_pooled=jnp.zeros_like(valid),
     )
+
+
+def dart_step(
+    state: LearnerState,
+    minibatch: Minibatch,
+    *,
+    score: ScoreFn,
+    tx: optax.GradientTransformation,
+    run: RLRun,
+    size: int | None = None,
+) -> tuple[LearnerState, Tally, dict[str, jax.Array]]:
+    """Takes one optimizer step; returns the state, the tally and the step's metrics.
+
+    A step with a non-finite loss or gradient is skipped and counted.
+    """
+    train = state.train
+    gradient, tally = dart_gradient(
+        train.params, minibatch, score=_bind_frozen(score, train), run=run, size=size
+    )
+    total, steps = tally.means["loss"]
+    train, metrics = step.apply_gradient(
+        train, gradient, total / jnp.maximum(steps, 1), tx=tx, on_nonfinite="skip"
+    )
+    return constrain_state(state._replace(train=train)), tally, metrics
 
 
 def dart_gradient(
     params: optax.Params,
-    constants: BatchConstants,
-    batch: Batch,
+    minibatch: Minibatch,
     *,
     score: ScoreFn,
-    objective: Objective,
-    curation: Curation,
+    run: RLRun,
     size: int | None = None,
-) -> tuple[optax.Updates, dict[str, jax.Array]]:
-    """Returns the gradient of `dart_loss` and its metrics.
+) -> tuple[optax.Updates, Tally]:
+    """Returns the gradient of the objective, averaged over the trained steps."""
+    minibatch = jax.tree.map(jnp.asarray, minibatch)
+
+    def on_microbatch(subset: Minibatch) -> tuple[chex.ArrayTree, dict[str, jax.Array]]:
+        def loss(theta: optax.Params) -> tuple[jax.Array, Tally]:
+            scores = _score(score, theta, subset.batch, minibatch.batch)
+            return _evaluate_objective(scores, subset, run)
+
+        gradient, tally = jax.grad(loss, has_aux=True)(params)
+        # Micro-batches differ in their numbers of trained steps. Weighting each mean by
+        # that number makes the result independent of how the batch is split.
+        _, steps = tally.means["loss"]
+        gradient = jax.tree.map(lambda x: steps * x, constrain_state(gradient))
+        return (gradient, tally.means), tally.maxima
+
+    valid = minibatch.batch.mask.any(1)
+    (gradient, means), maxima = _microbatched(on_microbatch, minibatch, valid, size)
+    steps = jnp.maximum(means["loss"][1], 1)
+    gradient = jax.tree.map(lambda x: x / steps, gradient)
+    return gradient, Tally(means, jax.tree.map(jnp.max, maxima))
+
+
+def _evaluate_objective(
+    scores: Scores, minibatch: Minibatch, run: RLRun
+) -> tuple[jax.Array, Tally]:
+    """Returns `dart_loss` with the entropy bonus, and the metrics.
 
     Steps without rollout log-probabilities (NaN: demonstrations) get importance weight
     1. The entropy bonus, which is not in the paper, uses the mean over trained steps of
-    each action's entropy, summed over its tokens.
+    each action's entropy, summed over its tokens. All metrics but `loss` and `replay/`
+    describe the groups' steps alone.
     """
-    full_batch = batch
-
-    def on_microbatch(
-        inputs: tuple[BatchConstants, Batch],
-    ) -> tuple[chex.ArrayTree, dict[str, jax.Array]]:
-        """Returns a micro-batch's sums and its maxima."""
-        constants, batch = inputs
-
-        def loss(theta: optax.Params) -> tuple[jax.Array, dict[str, jax.Array]]:
-            scores = _score(score, theta, batch, full_batch)
-            logp = scores.logp
-            old = constants.logp_old
-            # In a single pass pi_old is pi, so rho is 1 and only its gradient matters.
-            old = jax.lax.stop_gradient(logp) if old is None else old
-            rollout = jnp.where(jnp.isnan(batch.logp), old, batch.logp)
-            value, metrics = dart_loss(
-                logp,
-                old,
-                old if curation.importance_cap is None else rollout,
-                constants.logp_ref,
-                constants.advantage,
-                batch.mask,
-                constants.keep,
-                clip_low=objective.clip_low,
-                clip_high=objective.clip_high,
-                beta=objective.beta,
-                cap=curation.importance_cap or 1.0,
-                ratio=objective.ratio,
-            )
-            trained = batch.mask & constants.keep[:, None]
-            entropy = jnp.sum(jnp.where(trained, scores.entropy, 0))
-            if objective.entropy:
-                bonus = getattr(scores, "bonus", scores.entropy)
-                bonus = jnp.sum(jnp.where(trained, bonus, 0))
-                value -= objective.entropy * bonus / jnp.maximum(metrics["steps"], 1)
-            reported = {"loss": value, "entropy": entropy}
-            reported |= _measure_mismatch(old - rollout, batch, constants.keep)
-            return value, metrics | jax.lax.stop_gradient(reported)
-
-        gradient, metrics = jax.grad(loss, has_aux=True)(params)
-        summed = "steps", "tokens", "entropy", "mismatch_fresh", "fresh"
-        counts = {name: metrics.pop(name) for name in summed}
-        maxima = {name: metrics.pop(name) for name in ("ratio_max", "mismatch_max")}
-        del metrics["kept"]  # recomputed below over the full batch
-        # Micro-batches differ in their numbers of trained steps. Weighting each mean by
-        # that number makes the result independent of how the batch is split.
-        means = constrain_state(gradient), metrics
-        return (jax.tree.map(lambda x: counts["steps"] * x, means), counts), maxima
-
-    valid = jnp.asarray(batch.mask).any(1)
-    (means, counts), maxima = _microbatched(
-        on_microbatch, (constants, batch), valid, size
+    constants, batch = minibatch
+    objective, cap = run.objective, run.curation.importance_cap
+    is_pooled = constants.is_pooled[:, None]
+    current = jax.lax.stop_gradient(scores.logp)
+    old, reference = current, None
+    if constants.logp_old is not None:
+        old = jnp.where(is_pooled, current, constants.logp_old)
+    if constants.logp_ref is not None:
+        reference = jnp.where(is_pooled, current, constants.logp_ref)
+    rollout = jnp.where(jnp.isnan(batch.logp), old, batch.logp)
+    loss_on = partial(
+        dart_loss,
+        scores.logp,
+        old,
+        old if cap is None else rollout,
+        reference,
+        constants.advantage,
+        batch.mask,
+        clip_low=objective.clip_low,
+        clip_high=objective.clip_high,
+        beta=objective.beta,
+        cap=cap or 1.0,
+        ratio=objective.ratio,
     )
-    steps = jnp.maximum(counts["steps"], 1)
-    gradient, metrics = jax.tree.map(lambda x: x / steps, means)
-    counts["entropy"] /= jnp.maximum(counts["tokens"], 1)
-    kept = counts["steps"] / jnp.maximum(valid.sum(), 1)
-    counts["mismatch_fresh"] /= jnp.maximum(counts.pop("fresh"), 1)
-    return gradient, metrics | counts | {"kept": kept} | jax.tree.map(jnp.max, maxima)
+    loss, overall = loss_on(constants.keep)
+    trained = batch.mask & constants.keep[:, None]
 
+    def add_up(values: jax.Array, where: jax.Array) -> jax.Array:
+        return jnp.sum(jnp.where(where, values, 0))
 
-def _measure_mismatch(
-    log_weight: jax.Array, batch: Batch, keep: jax.Array
-) -> dict[str, jax.Array]:
-    """Returns statistics of |log(pi_old / pi_rollout)|, even without a correction.
+    if objective.entropy or (objective.replay and run.cloning.entropy):
+        coefficient = jnp.where(is_pooled, run.cloning.entropy, objective.entropy)
+        bonus = coefficient * getattr(scores, "bonus", scores.entropy)
+        loss -= add_up(bonus, trained) / jnp.maximum(overall["steps"], 1)
 
-    `mismatch_fresh` is a sum over the `fresh` steps, those without staleness.
-    """
-    size = jnp.where(batch.mask, jnp.abs(log_weight), 0)
-    tokens = jnp.maximum(batch.mask.sum(1), 1)
-    kept = keep & batch.mask.any(1)
-    mean = size.sum(1) / tokens
-    fresh = (batch.lag == 0) & (batch.mask & ~jnp.isnan(batch.logp)).any(1)
-    return {
-        "mismatch": jnp.where(kept, mean, 0).sum() / jnp.maximum(kept.sum(), 1),
-        "mismatch_max": size.max(),
-        "mismatch_fresh": jnp.where(fresh, mean, 0).sum(),
-        "fresh": jnp.sum(fresh),
+    is_kept = constants.keep & ~constants.is_pooled
+    _, metrics = loss_on(is_kept)
+    steps = metrics["steps"]
+    # The mismatch is measured even without a correction.
+    mismatch = jnp.where(batch.mask, jnp.abs(old - rollout), 0)
+    step_mismatch = mismatch.sum(1) / jnp.maximum(batch.mask.sum(1), 1)
+    is_fresh = (batch.lag == 0) & (batch.mask & ~jnp.isnan(batch.logp)).any(1)
+    sampled, replayed = trained & ~is_pooled, trained & is_pooled
+    means = {name: (steps * metrics[name], steps) for name in _LOSS_MEANS} | {
+        "loss": (overall["steps"] * loss, overall["steps"]),
+        "entropy": (add_up(scores.entropy, sampled), sampled.sum()),
+        "mismatch": (add_up(step_mismatch, is_kept), steps),
+        "mismatch_fresh": (add_up(step_mismatch, is_fresh), is_fresh.sum()),
+        "replay/loss": (-add_up(scores.logp, replayed), constants.is_pooled.sum()),
+        "replay/entropy": (add_up(scores.entropy, replayed), replayed.sum()),
     }
+    maxima = {"ratio_max": metrics["ratio_max"], "mismatch_max": mismatch.max()}
+    return loss, jax.lax.stop_gradient(Tally(means, maxima))
 
 
-def dart_update(
-    state: LearnerState,
-    batch: Batch,
-    *,
-    score: ScoreFn,
-    tx: optax.GradientTransformation,
-    objective: Objective,
-    curation: Curation,
-    size: int | None = None,
-) -> tuple[LearnerState, dict[str, jax.Array]]:
-    """Runs one update: `objective.passes` optimizer steps on a batch of whole groups.
+def summarize_tallies(tallies: Sequence[Tally]) -> dict[str, float]:
+    """Returns the metrics of some optimizer steps, without those of no step."""
+    if not tallies:
+        return {}
+    means = jax.tree.map(lambda *x: np.sum(x), *(tally.means for tally in tallies))
+    metrics = {name: total / count for name, (total, count) in means.items() if count}
+    if "ratio" in metrics:
+        metrics |= jax.tree.map(lambda *x: np.max(x), *(x.maxima for x in tallies))
+    return {name: float(value) for name, value in metrics.items()}
 
-    A pass with a non-finite loss or gradient is skipped and counted. `size` is the
-    micro-batch size; see `_microbatched`.
 
-    Returns:
-        The new state and the last pass's metrics: those of `dart_loss` and the
-        optimizer step, `entropy` (nats per trained token), `demonstrated` (fraction of
-        steps from demonstrations), `success` (mean reward over steps), `mismatch_max`
-        (the largest of any token) and `mismatch_fresh` (the mean over steps without
-        staleness: above rounding, the trainer does not see what the policy saw).
-    """
-    batch = jax.tree.map(jnp.asarray, batch)
-    passes = objective.passes
-    score = _bind_frozen(score, state.train)
-    constants = precompute_batch(
-        state.train.params,
-        state.reference,
-        batch,
-        score=score,
-        curation=curation,
-        multi_pass=passes > 1,
-        size=size,
-    )
-
-    def run_pass(train: TrainState, _: None) -> tuple[TrainState, dict[str, jax.Array]]:
-        gradient, metrics = dart_gradient(
-            train.params,
-            constants,
-            batch,
-            score=score,
-            objective=objective,
-            curation=curation,
-            size=size,
-        )
-        train, step_metrics = step.apply_gradient(
-            train, gradient, metrics["loss"], tx=tx, on_nonfinite="skip"
-        )
-        return train, metrics | step_metrics
-
-    if passes == 1:
-        train, metrics = run_pass(state.train, None)
-    else:
-        train, stacked = jax.lax.scan(run_pass, state.train, None, passes)
-        metrics = jax.tree.map(lambda x: x[-1], stacked)
-    valid = batch.mask.any(1)
-    steps = jnp.maximum(valid.sum(), 1)
-    metrics["demonstrated"] = jnp.sum(jnp.isnan(batch.logp).any(1) & valid) / steps
-    metrics["success"] = jnp.sum(jnp.where(valid, batch.reward, 0)) / steps
-    return constrain_state(LearnerState(train, state.reference)), metrics
+def _describe_groups(groups: Minibatch) -> dict[str, float]:
+    """Returns the trained tokens, and the fractions of steps of each kind."""
+    batch = groups.batch
+    mask = np.asarray(batch.mask)
+    keep = gather_to_host(groups.constants.keep)
+    valid = mask.any(1)
+    return {
+        "tokens": float(mask[keep].sum()),
+        "kept": float(keep[valid].mean()),
+        "demonstrated": float(np.isnan(batch.logp).any(1)[valid].mean()),
+    }
 
 
 def cloning_step(

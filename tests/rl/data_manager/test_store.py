@@ -13,7 +13,7 @@ import pytest
 
 from jaxlab.errors import UserError
 from jaxlab.rl.algorithm.curation import Experience, PoolState, Source, pool_add
-from jaxlab.rl.data_manager import demonstrations, identity, queries, replay_index
+from jaxlab.rl.data_manager import demonstrations, identity, pool, queries
 from jaxlab.rl.data_manager.released_schemas import schema_name
 from jaxlab.rl.data_manager.retention import delete_orphan_blobs, prune_blobs
 from jaxlab.rl.data_manager.schema import CurationCounts, GroupDecision, TrajectoryRef
@@ -224,16 +224,17 @@ def test_version_cannot_be_published_twice(store):
 
 @pytest.mark.slow
 def test_pool_eviction_matches_pool_add(store):
-    rng, pool = np.random.default_rng(0), PoolState()
+    rng, expected = np.random.default_rng(0), PoolState()
     for i in range(30):
-        source = rng.choice(["self", "self", "oracle", "human"])
+        source = rng.choice(["self", "self", "oracle"])
         version = -1 if source != "self" else int(rng.integers(0, 9))
         traj = example(2, i, source=str(source), reward=1.0, task="click")
         traj = traj._replace(version=np.full(2, version, np.int32))
         assert store.add_experience(traj, 5)
-        pool = pool_add(pool, Experience("click", str(i), Source(source), version), 5)
+        experience = Experience("click", str(i), Source(source), version)
+        expected = pool_add(expected, experience, 5)
         kept = [(x.source, x.version) for x in store.experience("click")]
-        assert kept == [(x.source.value, x.version) for x in pool.items]
+        assert kept == [(x.source.value, x.version) for x in expected.items]
     assert same(store.load(store.experience("click")[-1]), traj) or len(kept) == 5
     with pytest.raises(ValueError, match="reward is 0.0; it must be positive"):
         store.add_experience(traj._replace(reward=0.0))
@@ -253,20 +254,48 @@ def test_partial_reward_is_no_success_unless_flagged(store):
     assert queries.task_stats(store.database, "click").longest == 3
 
 
-def test_replay_lists_older_successes_and_the_current_recordings(store):
+def test_pool_lists_older_successes_and_the_current_recordings(store):
     add_done(store, rewards=(1.0, 0.5))
     store.add_experience(example(2, 1, source="oracle", reward=1.0))
     old, new = (example(2, seed, source="human", reward=1.0) for seed in (2, 3))
-    assert demonstrations.replace_recordings(store, [old], 4) == 1
-    assert demonstrations.replace_recordings(store, [new], 4) == 2
+    assert demonstrations.replace_recordings(store, [old]) == 1
+    assert demonstrations.replace_recordings(store, [new]) == 2
     for _ in range(2):
-        replay_index.add_stored_successes(store)
-    own, *others = replay_index.list_entries(store)
-    assert [x.source for x in (own, *others)] == ["self", "oracle", "human"]
+        pool.add_stored_successes(store)
+    own, *others = pool.list_entries(store)
+    assert [x.source for x in (own, *others)] == ["self", "human", "oracle"]
     [recording] = demonstrations.list_human(store, ["click"])
     assert same(store.load(recording), new)
-    replay_index.remove_entries(store, [own])
-    assert replay_index.list_entries(store) == others
+    pool.remove_entries(store, [own])
+    assert pool.list_entries(store) == others
+
+
+def test_a_users_episodes_are_never_evicted(store):
+    for seed, source in enumerate(["human", "human", "human", "self", "oracle"]):
+        store.add_experience(example(2, seed, source=source, reward=1.0), per_task=1)
+    assert [x.source for x in store.experience("click")] == 3 * ["human"] + ["oracle"]
+
+
+def test_successes_that_a_release_listed_for_replay_join_the_pool(store):
+    [request] = add(store, size=1)
+    finish(store, request, version=7, steps=3)
+    [own] = store.database.query("SELECT path, sha256 FROM trajectory")
+    demo = example(2, 1, source="oracle", reward=1.0)
+    store.add_experience(demo)
+    pooled = store.experience("click")[0][-2:]
+    listed = store.write_success(demo._replace(seed=1), "blobs/experience/oracle")
+    with store.database.transaction() as tx:
+        tx.execute_many(
+            "INSERT INTO replay (task, source, path, sha256) VALUES ('click', ?, ?, ?)",
+            [("oracle", *pooled), ("oracle", *listed), ("self", *own)],
+        )
+    pool.merge_replay_table(store)
+    entries = store.experience("click")
+    assert [x[-2:] for x in entries] == [pooled, listed, own]
+    assert (entries[-1].version, entries[-1].steps) == (7, 3)
+    pool.remove_entries(store, entries[-1:])
+    pool.merge_replay_table(store)  # it must not bring an evicted success back
+    assert store.experience("click") == entries[:-1]
 
 
 def test_injected_success_is_leased_and_counted(store):
@@ -344,8 +373,8 @@ def test_flagged_success_counts_in_every_query(store):
     finish(store, partial, 0.5)
     assert queries.task_stats(store.database, "click").rewards == [1.0, 0.5]
     assert queries.group_successes(store.database, flagged.group) == [True, False]
-    replay_index.add_stored_successes(store)
-    [entry] = replay_index.list_entries(store)
+    pool.add_stored_successes(store)
+    [entry] = pool.list_entries(store)
     assert store.load(entry).id == flagged.rollout
 
 

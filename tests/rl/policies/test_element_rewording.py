@@ -25,7 +25,7 @@ from jaxlab.rl.envs.gestures import ElementAction
 from jaxlab.rl.policies.element import table
 from jaxlab.rl.policies.element.features import PageEncoder
 from jaxlab.rl.policies.element.rewording import reword_instruction
-from jaxlab.rl.training.replay import ReplayBuffer
+from jaxlab.rl.training.pool import PoolCache
 from jaxlab.rl.training.reworded_copies import DEMONSTRATION_FACTOR, reword_episode
 
 RUN = RLRun(
@@ -103,7 +103,7 @@ def test_a_copy_that_loses_the_text_is_omitted():
 def test_replay_holds_the_same_copies_after_a_resume(tmp_path):
     with Store(tmp_path) as store:
         store.add_experience(make_episode("Add tea", "tea"), replay=True)
-        buffers = [ReplayBuffer(RUN, store, 1, pytest.fail) for _ in range(2)]
+        buffers = [PoolCache(RUN, store, 1, pytest.fail) for _ in range(2)]
         for buffer in buffers:
             buffer.refresh()
     [first], [second] = (buffer.successes["add"] for buffer in buffers)

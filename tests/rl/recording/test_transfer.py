@@ -15,7 +15,7 @@ from jaxlab.errors import ConfigError, UserError
 from jaxlab.rl import launch
 from jaxlab.rl.config import Cloning, ElementPolicy, Envs, RLRun, resolve_defaults
 from jaxlab.rl.dashboard.manual import serialize_manual_action
-from jaxlab.rl.data_manager import demonstrations, replay_index
+from jaxlab.rl.data_manager import demonstrations, pool
 from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.env_cluster.factory import make_env
 from jaxlab.rl.env_cluster.local_rollout import EpisodeSpec, run_expert
@@ -68,7 +68,7 @@ def import_recordings(run=RUN):
     lines = []
     with Store(run.out) as store, logs.forward_to(lines.append):
         transfer.import_recordings(run, store)
-        return [store.load(x) for x in replay_index.list_entries(store)], lines
+        return [store.load(x) for x in pool.list_entries(store)], lines
 
 
 def test_session_goes_through_the_tasks_and_resumes(archive):
@@ -231,9 +231,7 @@ def test_command_exports_lists_shows_and_deletes(archive, capsys):
     np.testing.assert_array_equal(demo.tokens, episode.tokens)
     import_recordings()
     with Store(RUN.out) as store:  # its own episode is not replaced by the copy
-        assert not all(
-            map(demonstrations.is_recording, replay_index.list_entries(store))
-        )
+        assert not all(map(demonstrations.is_recording, pool.list_entries(store)))
 
     for flags, message in (
         ("--delete color-7 ../run/config", "has no recording '../run/config'"),

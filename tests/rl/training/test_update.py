@@ -13,33 +13,37 @@ from jax.sharding import AxisType, NamedSharding, PartitionSpec
 
 from jaxlab.core.state import init_state
 from jaxlab.models import kernels
-from jaxlab.optimizers import AdamW
+from jaxlab.optimizers import AdamW, Optax
 from jaxlab.rl.config import Cloning, Curation, Objective, RLRun, TinyPolicy
-from jaxlab.rl.data_manager.trajectory import Batch
+from jaxlab.rl.data_manager.trajectory import Batch, collate
 from jaxlab.rl.env_cluster.local_rollout import EpisodeSpec, run_expert
 from jaxlab.rl.envs.pix.env import PixEnv
-from jaxlab.rl.policies.api import ActionScores, ScoresWithBonus
+from jaxlab.rl.policies.api import ActionScores, Policy, ScoresWithBonus
+from jaxlab.rl.training.minibatches import Minibatch, deal_minibatches
 from jaxlab.rl.training.update import (
     LearnerState,
     build_learner,
     clone_policy,
     cloning_step,
     dart_gradient,
-    dart_update,
     padded_batch_size,
     precompute_batch,
+    summarize_tallies,
 )
+from tests.rl.support import store
 from tests.support.cases import slow_after
 
 STEPS, TOKENS, CHOICES, KINDS = 13, 3, 5, 4
 SGD = optax.sgd(0.5)
+OPTIMIZER = Optax("sgd", lr=0.5, schedule="constant", warmup=0, clip=None)
+TX = OPTIMIZER.build(1)
 CURATION = Curation(entropy_quantile=0.4, importance_cap=1.0)
 """Tests with the same settings share their compiled programs."""
 
 
-def score(params, images, instruction, tokens, mask):
+def score(params, images, instruction, tokens, mask, temperature=1.0):
     """Scores with a table of logits, by first instruction word and position."""
-    del images, mask
+    del images, mask, temperature
     logits = params["table"][instruction[:, 0]]
     logs = jax.nn.log_softmax(logits)
     logp = jnp.take_along_axis(logs, tokens[..., None], 2)[..., 0]
@@ -121,13 +125,21 @@ def reference(table, old, ref, batch: Batch, objective: Objective, curation: Cur
 
 @partial(jax.jit, static_argnums=3)
 def precompute(old, ref, batch, curation):
-    return precompute_batch(old, ref, batch, score=score, curation=curation)
+    state = LearnerState(init_state(old, SGD, ema=False), ref)
+    run = RLRun(objective=Objective(passes=2), curation=curation)
+    return precompute_batch(state, batch, score=score, run=run)
 
 
 @cache
 def jit_gradient(objective, curation, score=score):
-    settings = {"score": score, "objective": objective, "curation": curation}
-    return jax.jit(partial(dart_gradient, **settings))
+    run = RLRun(objective=objective, curation=curation)
+    function = jax.jit(partial(dart_gradient, score=score, run=run))
+
+    def compute(params, constants, batch):
+        gradient, tally = function(params, Minibatch(constants, batch))
+        return gradient, summarize_tallies([tally])
+
+    return compute
 
 
 @pytest.mark.parametrize(
@@ -149,7 +161,7 @@ def test_gradient_matches_reference_objective(seed, cap, entropy):
 
     centre = now["table"].astype(np.float64)
     assert float(metrics["loss"]) == pytest.approx(value(centre), rel=1e-5, abs=1e-6)
-    assert 0 < float(metrics["kept"]) < 1
+    assert 0 < constants.keep.sum() < batch.mask.any(1).sum()
     assert float(metrics["clipped_low"]) + float(metrics["clipped_high"]) > 0
     actual = np.asarray(gradient["table"], np.float64)
     step = 1e-6
@@ -176,17 +188,18 @@ def test_a_policys_own_bonus_replaces_the_entropy():
 
 
 @cache
-def jit_update(objective, curation, on_cpu):
+def build_update(objective, curation, on_cpu, cloning=Cloning()):  # noqa: B008
     """Returns the update, which is traced anew for each value of `on_cpu`."""
-    settings = {"score": score, "objective": objective, "curation": curation}
-    return jax.jit(partial(dart_update, tx=SGD, **settings))
+    run = RLRun(
+        objective=objective, curation=curation, cloning=cloning, optimizer=OPTIMIZER
+    )
+    return build_learner(run, Policy(None, None, score, None, None)).update
 
 
 def run_update(batch, objective, params=None):
     params = weights(0) if params is None else params
-    state = LearnerState(init_state(params, SGD, ema=False), weights(1))
-    update = jit_update(objective, CURATION, kernels.on_cpu())
-    return update(state, batch)
+    state = LearnerState(init_state(params, TX, ema=False), weights(1))
+    return build_update(objective, CURATION, kernels.on_cpu())(state, batch)
 
 
 @pytest.mark.slow
@@ -203,8 +216,8 @@ def test_single_pass_uses_current_params_as_old_policy():
     assert int(state.train.step) == 1
     assert float(metrics["ratio"]) == pytest.approx(1)
     valid = batch.mask.any(1)
-    expected = np.isnan(batch.logp).any(1)[valid].mean(), batch.reward[valid].mean()
-    actual = float(metrics["demonstrated"]), float(metrics["success"])
+    expected = np.isnan(batch.logp).any(1)[valid].mean(), constants.keep[valid].mean()
+    actual = metrics["demonstrated"], metrics["kept"]
     assert actual == pytest.approx(expected)
 
 
@@ -324,6 +337,92 @@ def test_learner_keeps_reference_and_does_not_donate_callers_params():
     chex.assert_trees_all_equal(state.reference, params)
     none = build_learner(replace(run, objective=Objective(beta=0.0)), policy)
     assert none.init(params).reference is None
+
+
+# ------------------------------------------------------------ problems and the pool
+
+
+def test_an_action_is_pushed_down_only_against_its_own_problem():
+    def rollout(problem, seed, reward):
+        return store.example(1, problem, reward=reward)._replace(seed=seed)
+
+    groups = [
+        [rollout(1, 1, 0.0), rollout(2, 1, 1.0)],  # one seed, on a page that varies
+        [rollout(1, 1, 0.0), rollout(1, 2, 1.0)],  # two seeds of one problem
+        [rollout(1, 1, 0.0), rollout(1, 1, 0.0), rollout(2, 2, 1.0)],  # an injection
+        [rollout(1, 1, 0.0), rollout(1, 1, 0.1), rollout(2, 2, 1.0)],
+    ]
+    state = LearnerState(init_state(weights(0), SGD, ema=False), None)
+    batch = collate(groups, 0, steps=11)
+    advantage = precompute_batch(state, batch, score=score, run=RLRun()).advantage
+    assert np.sign(advantage).tolist() == [-1, 1, -1, 1, 0, 0, 1, -1, 0, 1, 0]
+
+
+def sample_pool(rng, count):
+    """Returns steps with tokens, whose instruction is the last kind."""
+    batch = jax.tree.map(lambda x: x[np.arange(count) % (STEPS - 2)], example(5))
+    return batch._replace(instruction=np.full((count, 1), KINDS - 1, np.int32))
+
+
+def test_replay_alone_is_behavior_cloning():
+    objective = Objective(beta=0.1, entropy=0.9, replay=3)
+    cloning = Cloning(batch_size=8, entropy=0.25)
+    state = LearnerState(init_state(weights(0), TX, ema=False), weights(1))
+    update = build_update(objective, CURATION, kernels.on_cpu(), cloning)
+    state, metrics = update(state, None, sample_pool)
+
+    clone = jax.jit(partial(cloning_step, score=score, tx=SGD, entropy_coef=0.25))
+    train, losses = init_state(weights(0), SGD, ema=False), []
+    for _ in range(3):
+        train, cloned = clone(train, sample_pool(None, 8))
+        losses.append(cloned["loss"])
+    chex.assert_trees_all_close(state.params, train.params, atol=1e-6)
+    assert metrics["replay/loss"] == pytest.approx(np.mean(losses), rel=1e-5)
+    assert not {"ratio", "ratio_max", "kept"} & set(metrics)
+
+
+@pytest.mark.parametrize(("batch_size", "size"), [(8, 8), (1, 8)])
+def test_minibatches_make_each_pass_over_the_groups(batch_size, size):
+    objective = Objective(beta=0.1, passes=2, replay=4)
+    run = RLRun(objective=objective, cloning=Cloning(batch_size=batch_size))
+    batch = example()._replace(lag=np.arange(STEPS, dtype=np.int32))  # marks the steps
+    constants = precompute(weights(0), weights(1), batch, CURATION)
+    groups, rng = Minibatch(constants, batch), np.random.default_rng(0)
+    minibatches = list(deal_minibatches(run, groups, sample_pool, rng))
+    assert [len(x.batch.mask) for x in minibatches] == 6 * [size]
+    assert all(x.constants.is_pooled.mean() >= 0.5 for x in minibatches)
+    dealt = jax.tree.map(lambda *x: np.concatenate(x), *minibatches)
+    is_fresh = ~dealt.constants.is_pooled
+    steps = dealt.batch.lag[is_fresh]
+    assert sorted(steps) == sorted(2 * np.flatnonzero(constants.keep).tolist())
+    for got, whole in zip(dealt.constants, constants, strict=True):
+        np.testing.assert_array_equal(got[is_fresh], np.asarray(whole)[steps])
+
+
+@pytest.mark.slow
+def test_a_mixed_minibatch_has_the_gradients_of_its_parts():
+    objective = Objective(beta=0.1, entropy=0.2, replay=1)
+    cloning = Cloning(batch_size=16, entropy=0.25)
+    run = RLRun(objective=objective, curation=CURATION, cloning=cloning)
+    batch, rng = example(), np.random.default_rng(0)
+    groups = Minibatch(precompute(weights(0), weights(1), batch, CURATION), batch)
+    now = {"table": weights(0)["table"] + 0.3 * weights(12)["table"]}
+    compute = jax.jit(partial(dart_gradient, score=score, run=run))
+    results = [compute(now, x) for x in deal_minibatches(run, groups, sample_pool, rng)]
+    actual = 16 * sum(gradient["table"] for gradient, _ in results)
+
+    gradient, metrics = jit_gradient(objective, CURATION)(now, *groups)
+    kept = int(groups.constants.keep.sum())
+    expected = kept * gradient["table"]
+    tx = optax.sgd(1.0)
+    for count in 16 - (kept + 1) // 2, 16 - kept // 2:
+        train, pooled = init_state(now, tx, ema=False), sample_pool(None, count)
+        train, _ = cloning_step(train, pooled, score=score, tx=tx, entropy_coef=0.25)
+        expected += count * (now["table"] - train.params["table"])
+    np.testing.assert_allclose(actual, expected, atol=1e-4)
+    mixed = summarize_tallies([tally for _, tally in results])
+    for name in "kl", "ratio", "clipped_low", "weight", "entropy", "mismatch":
+        assert mixed[name] == pytest.approx(metrics[name], abs=1e-5)
 
 
 # --------------------------------------------------------------- behavior cloning

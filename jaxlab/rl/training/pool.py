@@ -1,12 +1,11 @@
-"""Replay: behavior cloning of the run's own successes and its demonstrations.
+"""The trainer's copy of the experience pool, from which replay samples.
 
-This is self-imitation (arXiv 1806.05635) or expert iteration, and no part of DART. The
-buffer is a cache of the successes that `replay_index` lists, so it needs no checkpoint.
-Every trainer process holds the same buffer and samples the same batches.
+Replay is self-imitation (arXiv 1806.05635), and no part of DART. The copy needs no
+checkpoint, since the store has the pool. Every trainer process holds the same one.
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -15,8 +14,8 @@ import numpy as np
 from jaxlab.parallel.multihost import broadcast_from_process_0
 from jaxlab.rl.algorithm.detours import find_detours
 from jaxlab.rl.config import RLRun
-from jaxlab.rl.data_manager import replay_index
-from jaxlab.rl.data_manager.schema import ReplayEntry
+from jaxlab.rl.data_manager import pool
+from jaxlab.rl.data_manager.schema import PoolEntry
 from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.data_manager.trajectory import (
     Batch,
@@ -38,7 +37,7 @@ Encoder = Callable[[np.ndarray], Any]
 class Success(NamedTuple):
     """A successful episode in the form that training needs."""
 
-    entry: ReplayEntry
+    entry: PoolEntry
     problem: str
     steps: Batch
     useful: np.ndarray
@@ -52,7 +51,7 @@ class Success(NamedTuple):
         return sum(x.nbytes for x in jax.tree.leaves(self.steps))
 
 
-class ReplayBuffer:
+class PoolCache:
     """Holds all demonstrations, and the policy's shortest success of each problem.
 
     The latter get `objective.replay_mib`, in equal parts for the tasks. Beyond its
@@ -74,24 +73,26 @@ class ReplayBuffer:
         self.log = log
         self.successes: dict[str, list[Success]] = {}
         """By task; a task without any is absent."""
-        self._evicted: list[ReplayEntry] = []
-        self._demonstrations: list[ReplayEntry] = []
+        self._steps: list[list[tuple[Batch, int]]] = []
+        """For each task, the steps to sample: an episode and an index in it."""
+        self._evicted: list[PoolEntry] = []
+        self._demonstrations: list[PoolEntry] = []
         self._contrasts = Contrasts(run, [])
 
     def refresh(self, encode: Encoder | None = None) -> None:
         """Admits the successes that were stored since the last call, and evicts."""
-        cached = {x.entry: x for kept in self.successes.values() for x in kept}
+        cached = {x.entry.id: x for kept in self.successes.values() for x in kept}
         rows = broadcast_from_process_0(lambda: self._list_readable(cached))
-        entries = [ReplayEntry(*row) for row in rows]
+        entries = [PoolEntry(*row) for row in rows]
         by_task = defaultdict(list)
         for entry in entries:
             by_task[entry.task].append(entry)
 
         contrasts = self._prepare_contrasts(entries)
 
-        def load(entry: ReplayEntry) -> Success | None:
-            if entry in cached:
-                return cached[entry]
+        def load(entry: PoolEntry) -> Success | None:
+            if entry.id in cached:
+                return cached[entry.id]
             trajectory = self.store.load(entry)
             # The pools of older releases also hold episodes with partial reward.
             if not trajectory.is_success:
@@ -108,54 +109,46 @@ class ReplayBuffer:
             task: select_successes(by_task[task], load, capacity) for task in tasks
         }
         self.successes = {task: kept for task, kept in selected.items() if kept}
-        held = {x.entry for kept in self.successes.values() for x in kept}
-        self._evicted = [x for x in entries if x.task in tasks and x not in held]
+        self._steps = [
+            [(x.steps, step) for x in kept for step in x.useful.tolist()]
+            for kept in self.successes.values()
+        ]
+        held = {x.entry.id for kept in self.successes.values() for x in kept}
+        own = [x for x in entries if x.source == "self" and x.task in tasks]
+        self._evicted = [x for x in own if x.id not in held]
 
-    def _prepare_contrasts(self, entries: Sequence[ReplayEntry]) -> Contrasts:
+    def _prepare_contrasts(self, entries: Sequence[PoolEntry]) -> Contrasts:
         demos = [x for x in entries if x.source != "self" and self.run.envs.decline]
+        demos = [x._replace(injected=0) for x in demos]
         if demos != self._demonstrations:
             self._demonstrations = demos
             self._contrasts = Contrasts(self.run, [self.store.load(x) for x in demos])
         return self._contrasts
 
-    def _list_readable(self, cached: dict[ReplayEntry, Success]) -> list[ReplayEntry]:
+    def _list_readable(self, cached: dict[int, Success]) -> list[PoolEntry]:
         # Only now is it certain that no other process still reads the evicted ones.
-        replay_index.remove_entries(self.store, self._evicted)
+        pool.remove_entries(self.store, self._evicted)
         readable = []
-        for entry in replay_index.list_entries(self.store):
+        for entry in pool.list_entries(self.store):
             try:
-                if entry not in cached:
+                if entry.id not in cached:
                     read_blob(self.store.folder / entry.path, entry.sha256)
                 readable.append(entry)
-            except (OSError, ValueError) as error:
-                self.log(f"warning: replay drops a success of {entry.task}: {error}")
-                replay_index.remove_entries(self.store, [entry])
+            except (FileNotFoundError, ValueError) as error:
+                self.log(f"warning: the pool drops a success of {entry.task}: {error}")
+                pool.remove_entries(self.store, [entry])
         return readable
 
-    def sample(self, update: int) -> Iterator[Batch]:
-        """Yields the batches of an update, in which each task is equally likely."""
-        if not self.successes:
-            return
-        steps_by_task = [
-            [
-                (success.steps, step)
-                for success in kept
-                for step in success.useful.tolist()
-            ]
-            for kept in self.successes.values()
-        ]
-        rng = np.random.default_rng((self.run.seed, update))
-        for _ in range(self.run.objective.replay):
-            examples = []
-            for task in rng.integers(
-                len(steps_by_task), size=self.run.cloning.batch_size
-            ):
-                candidates = steps_by_task[task]
-                examples.append(_take_step(*candidates[rng.integers(len(candidates))]))
-            yield jax.tree.map(lambda *rows: np.concatenate(rows), *examples)
+    def sample(self, rng: np.random.Generator, count: int) -> Batch:
+        """Returns `count` steps, for which each task is equally likely."""
+        examples = []
+        for task in rng.integers(len(self._steps), size=count):
+            candidates = self._steps[task]
+            examples.append(_take_step(*candidates[rng.integers(len(candidates))]))
+        return jax.tree.map(lambda *rows: np.concatenate(rows), *examples)
 
     def compute_metrics(self) -> dict[str, float]:
-        """Returns the buffer's size, by metric name."""
+        """Returns the pool's size, by metric name."""
         held = [success for kept in self.successes.values() for success in kept]
         steps = sum(len(success.useful) for success in held)
         metrics = {
@@ -171,7 +164,7 @@ class ReplayBuffer:
 
 
 def prepare_success(
-    entry: ReplayEntry,
+    entry: PoolEntry,
     trajectory: Trajectory,
     history_length: int,
     encode: Encoder | None,
@@ -205,8 +198,8 @@ def prepare_success(
 
 
 def select_successes(
-    entries: Sequence[ReplayEntry],
-    load: Callable[[ReplayEntry], Success | None],
+    entries: Sequence[PoolEntry],
+    load: Callable[[PoolEntry], Success | None],
     capacity: float,
 ) -> list[Success]:
     """Returns the successes to keep of one task's `entries`, which are newest first.

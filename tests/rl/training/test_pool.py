@@ -1,4 +1,4 @@
-"""Tests of replay: what the buffer keeps and samples, and the step that clones it."""
+"""Tests of what the trainer keeps of the experience pool, and what it samples."""
 
 import dataclasses
 
@@ -10,21 +10,20 @@ import pytest
 from jaxlab.config import LoRA
 from jaxlab.errors import ConfigError
 from jaxlab.rl.config import Cloning, Envs, Objective, RLRun, VLMPolicy, validate
-from jaxlab.rl.data_manager import replay_index, retention
+from jaxlab.rl.data_manager import pool, retention
 from jaxlab.rl.data_manager.store import Store
-from jaxlab.rl.data_manager.trajectory import encode
+from jaxlab.rl.data_manager.trajectory import collate, encode
 from jaxlab.rl.env_cluster.local_rollout import EpisodeSpec, run_expert
 from jaxlab.rl.envs.elements import Element, Page, PastAction, encode_page
 from jaxlab.rl.envs.pix.env import PixEnv
 from jaxlab.rl.training import update
-from jaxlab.rl.training.replay import MIB, ReplayBuffer
+from jaxlab.rl.training.pool import MIB, PoolCache
 from tests.rl.support.policies import SMALL
 from tests.rl.support.runs import CONSTANT
 from tests.rl.support.store import add, example
 
 RUN = RLRun(
     envs=Envs(tasks=("easy", "hard")),
-    cloning=Cloning(batch_size=50),
     objective=Objective(replay=8),
 )
 
@@ -52,13 +51,17 @@ def put(store, traj, replay=True):
 
 
 def fill(store, run=RUN, history_length=1, encode=None, log=pytest.fail):
-    buffer = ReplayBuffer(run, store, history_length, log)
-    buffer.refresh(encode)
-    return buffer
+    cache = PoolCache(run, store, history_length, log)
+    cache.refresh(encode)
+    return cache
 
 
-def contents(buffer, task="easy"):
-    kept = buffer.successes.get(task, [])
+def sample(cache, count=400):
+    return cache.sample(np.random.default_rng(7), count)
+
+
+def contents(cache, task="easy"):
+    kept = cache.successes.get(task, [])
     return sorted((int(x.steps.instruction[0, 0]), x.length) for x in kept)
 
 
@@ -76,51 +79,51 @@ def test_capacity_evicts_old_successes_of_the_full_task_only(store):
     size = fill(store).successes["hard"][0].nbytes
     objective = Objective(replay=1, replay_mib=2 * 3.5 * size / MIB)
     run = dataclasses.replace(RUN, objective=objective)
-    buffer = fill(store, run)
+    cache = fill(store, run)
     for problem in range(2, 12):
         put(store, episode("easy", problem))
         retention.prune_blobs(store, keep=0)  # before the trainer has read the blob
-        buffer.refresh()
-    buffer.refresh()
+        cache.refresh()
+    cache.refresh()
     retention.prune_blobs(store, keep=0)
     retention.delete_orphan_blobs(store)
-    assert contents(buffer) == [(0, 2), (9, 2), (10, 2), (11, 2)]
-    assert contents(buffer, "hard") == [(1, 2)]
+    assert contents(cache) == [(0, 2), (9, 2), (10, 2), (11, 2)]
+    assert contents(cache, "hard") == [(1, 2)]
     assert len(list(store.folder.rglob("*.trajectory"))) == 5
 
-    replay_index.add_stored_successes(store)
+    pool.add_stored_successes(store)
     resumed = fill(store, run)
-    chex.assert_trees_all_equal(list(resumed.sample(7)), list(buffer.sample(7)))
+    chex.assert_trees_all_equal(sample(resumed), sample(cache))
 
 
 def test_tasks_are_sampled_equally(store):
     put(store, episode("hard", 0))
     for problem in range(1, 20):
         put(store, episode("easy", problem))
-    problems = np.concatenate([x.instruction[:, 0] for x in fill(store).sample(0)])
-    assert len(problems) == 8 * 50 and 0.4 < np.mean(problems == 0) < 0.6
+    problems = sample(fill(store)).instruction[:, 0]
+    assert len(problems) == 400 and 0.4 < np.mean(problems == 0) < 0.6
 
 
 def test_replay_can_be_turned_on_later_and_survives_a_corrupt_blob(store):
     store.add_experience(episode("easy", 0, source="oracle"))
     for problem in 1, 2:
         put(store, episode("easy", problem), replay=False)
-    assert not list(fill(store).sample(0))
-    replay_index.add_stored_successes(store)
-    (store.folder / replay_index.list_entries(store)[0].path).write_bytes(b"")
+    assert contents(fill(store)) == [(0, 2)]
+    pool.add_stored_successes(store)
+    (store.folder / pool.list_entries(store)[0].path).write_bytes(b"")
     lines = []
-    buffer = fill(store, log=lines.append)
-    buffer.refresh()
-    assert contents(buffer) == [(0, 2), (1, 2)]
+    cache = fill(store, log=lines.append)
+    cache.refresh()
+    assert contents(cache) == [(0, 2), (1, 2)]
     assert len(lines) == 1 and "is corrupt" in lines[0]
 
 
 def test_steps_have_their_own_encoded_history(store):
     traj = episode("easy", 1, 3)
     put(store, traj)
-    buffer = fill(store, history_length=2, encode=lambda x: x.sum((1, 2, 3)))
+    cache = fill(store, history_length=2, encode=lambda x: x.sum((1, 2, 3)))
     a, b, c = traj.images.sum((1, 2, 3))
-    batch = next(buffer.sample(0))
+    batch = sample(cache)
     has_history = (batch.images.answers >= 0).any((1, 2))
     assert set(map(tuple, batch.images.screens[has_history])) == {(a, b), (b, c)}
     assert set(batch.images.screens[~has_history, 1]) == {a}
@@ -170,22 +173,23 @@ def test_replay_trains_the_adapters_of_a_vlm_with_history(store):
         policy=VLMPolicy(**sizes),
         envs=Envs(tasks=("click",)),
         cloning=Cloning(batch_size=2),
-        objective=Objective(replay=6),
+        objective=Objective(replay=3),
         optimizer=CONSTANT,
     )
     env = PixEnv("click")
     policy = run.policy.build(env.observation_space)
     [demo] = run_expert(policy, env, [EpisodeSpec(0, "click", 0)])
     store.add_experience(demo, None, replay=True)
-    state = update.build_learner(run, policy).init(policy.init(jax.random.key(0)))
+    learner = update.build_learner(run, policy)
+    state = learner.init(policy.init(jax.random.key(0)))
     frozen = jax.device_get(state.train.frozen)
-    buffer = fill(store, run, 3, lambda images: policy.encode(state.params, images))
-    replay_step = update.build_replay_step(run, policy)
+    cache = fill(store, run, 3, lambda images: policy.encode(state.params, images))
+    group = collate([[demo, demo._replace(reward=0.0)]], 0, screens=3)
     losses = []
-    for batch in buffer.sample(0):
-        state, metrics = replay_step(state, batch)
-        losses.append(float(metrics["loss"]))
-    assert losses[-1] < losses[0]
+    for batch in None, None, group:
+        state, metrics = learner.update(state, batch, cache.sample)
+        losses.append(metrics["replay/loss"])
+    assert losses[1] < losses[0] and metrics["advantage"] > 0
     chex.assert_trees_all_equal(state.train.frozen, frozen)
 
 
