@@ -151,7 +151,8 @@ const locate = ({ e, inside }, views, offscreen) => {
     if (!intersect(box, view.reach) || liveStyleOf(surface).pointerEvents === 'none') continue;
     const visible = intersect(box, view.clip);
     const isCut = areaOf(visible) < areaOf(intersect(box, view.reach)) / 2;
-    const isCovered = (view.scroller && isUnderBar(e, visible)) || (settings.version >= 5 && isUnderScrollbar(e, visible));
+    const isCovered = !isCut && // `visible` is null for a control that is wholly off the screen
+      ((view.scroller && isUnderBar(e, visible)) || (settings.version >= 5 && isUnderScrollbar(e, visible)));
     if (!isCut && !isCovered) continue;
     if (surface.checkVisibility({ visibilityProperty: true }) && isExposed(view.zone))
       return { box, offscreen: true };
