@@ -255,7 +255,7 @@ def test_partial_reward_is_no_success_unless_flagged(store):
 
 
 def test_pool_lists_older_successes_and_the_current_recordings(store):
-    add_done(store, rewards=(1.0, 0.5))
+    add_done(store, rewards=(1.0, 0.5), version=9)
     store.add_experience(example(2, 1, source="oracle", reward=1.0))
     old, new = (example(2, seed, source="human", reward=1.0) for seed in (2, 3))
     assert demonstrations.replace_recordings(store, [old]) == 1

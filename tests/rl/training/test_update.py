@@ -216,7 +216,8 @@ def test_single_pass_uses_current_params_as_old_policy():
     assert int(state.train.step) == 1
     assert float(metrics["ratio"]) == pytest.approx(1)
     valid = batch.mask.any(1)
-    expected = np.isnan(batch.logp).any(1)[valid].mean(), constants.keep[valid].mean()
+    kept = float(constants.keep[valid].mean())
+    expected = np.isnan(batch.logp).any(1)[valid].mean(), kept
     actual = metrics["demonstrated"], metrics["kept"]
     assert actual == pytest.approx(expected)
 
