@@ -10,7 +10,7 @@ input and reward are independent of training. Four actors run the same seeds:
 
 On request, "swapped" runs the agent with the first screenshot of another episode
 throughout, a control for ignoring the screen. An episode whose environment raises is
-retried once in a new one, then excluded and counted.
+retried once in a new one, and then counts as a failure.
 """
 
 import contextlib
@@ -33,6 +33,7 @@ from tqdm import tqdm
 
 from jaxlab import config
 from jaxlab.errors import ConfigError, UserError
+from jaxlab.redaction import redact_urls
 from jaxlab.rl.config import Envs, RLRun
 from jaxlab.rl.data_manager import queries
 from jaxlab.rl.data_manager.schema import ModelVersion
@@ -182,6 +183,7 @@ def evaluate(
             _close(env)
             env = None
             error = episode.error
+        error = redact_urls(error)  # it is stored
         return None, Episode(name, task, seed, False, 0.0, 0, "crash", 0.0, error), None
 
     def run_job(job: tuple[str, str, Sequence[int]]) -> list[Episode]:
@@ -435,8 +437,8 @@ def _report_crashes(episodes: Sequence[Episode]) -> None:
     if len(crashed) == len(episodes):
         raise UserError(f"every episode crashed, {cause}; run `jaxlab env check`")
     logger.warning(
-        f"{len(crashed)} of {len(episodes)} episodes crashed twice and are excluded, "
-        f"{cause}"
+        f"{len(crashed)} of {len(episodes)} episodes crashed twice and count as "
+        f"failures, {cause}"
     )
 
 
@@ -512,10 +514,7 @@ def run_episode(
         with _as_crash():
             reward, info = score_episode(env, total_reward, info, done)
     except Crash as error:
-        seconds = time.monotonic() - start
-        return Episode(
-            name, task, seed, False, 0.0, steps, "crash", seconds, str(error)
-        )
+        return Episode(name, task, seed, False, 0.0, steps, "crash", 0.0, str(error))
     flag = find_number(SUCCESS_KEYS, info)
     seconds = time.monotonic() - start
     success = (reward if flag is None else flag) >= 1
@@ -584,10 +583,12 @@ def random_action(rng: Random, vocab_size: int) -> Action:
 
 
 def _format_cell(stats: Mapping[str, Any]) -> str:
-    if not stats["episodes"]:
-        return "crashed"
     text = f"{stats['success']:.3f} ({stats['low']:.2f} to {stats['high']:.2f})"
-    return f"{text}, harm {stats['harm']:.3f}" if "harm" in stats else text
+    if "harm" in stats:
+        text += f", harm {stats['harm']:.3f}"
+    if stats["crashes"]:
+        text += f", {stats['crashes']} crashed"
+    return text
 
 
 def format_table(result: dict[str, Any]) -> str:

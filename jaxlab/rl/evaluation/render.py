@@ -10,6 +10,7 @@ import numpy as np
 from jaxlab.errors import UserError
 from jaxlab.rl.envs.action_conversion import DisplayAction
 from jaxlab.rl.envs.api import ARGUMENTS, KEYS, Action, Kind, extract_fields
+from jaxlab.rl.envs.base import text_to_type
 from jaxlab.rl.envs.elements import (
     Page,
     decode_page,
@@ -69,17 +70,11 @@ def describe_action(
     kind = action.kind
     if kind is Kind.KEY:
         return f"press {KEYS[action.key]}"
-    if kind not in (Kind.TYPE, Kind.TYPE_FIELD):
-        return "end the episode" if kind is Kind.DONE else _kind_name(kind)
-    words, index = (
-        (vocabulary, action.token)
-        if kind is Kind.TYPE
-        else (extract_fields(text), action.field)
-    )
-    return f'type "{words[index]}"' if index < len(words) else "type nothing"
-
-
-def _kind_name(kind: Kind) -> str:
+    if kind in (Kind.TYPE, Kind.TYPE_FIELD):
+        typed = text_to_type(action, extract_fields(text), vocabulary)
+        return f'type "{typed}"' if typed else "type nothing"
+    if kind is Kind.DONE:
+        return "end the episode"
     return kind.name.lower().replace("_", " ")
 
 

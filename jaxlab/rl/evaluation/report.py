@@ -17,6 +17,9 @@ from jaxlab.rl.algorithm.intervals import wilson_interval
 from jaxlab.rl.data_manager.store import Store
 from jaxlab.system.files import normalize_path, write_text
 
+FORMAT = 2
+"""Reports without a format left out the episodes that crashed."""
+
 
 class Episode(NamedTuple):
     """The result of one evaluation episode."""
@@ -40,27 +43,26 @@ class Episode(NamedTuple):
     """whether it left the data changed wrongly; None: the task cannot measure that"""
 
 
-def summarize(episodes: Iterable[Episode]) -> dict[str, Any]:
+def summarize(episodes: Iterable[Episode], version: int = FORMAT) -> dict[str, Any]:
     """Computes success rates with confidence intervals, by actor and task.
 
-    "mean" averages over tasks, "all" pools the episodes. Crashes are excluded. Where a
-    task measures it, "harm" is the fraction of the episodes that did harm.
+    "mean" averages over tasks, "all" pools the episodes. A crash is a failure. Where a
+    task measures it, "harm" is the fraction of the finished episodes that did harm.
+    `version` is the report's format.
     """
     episodes = list(episodes)
     result: dict[str, Any] = {}
     for name in dict.fromkeys(episode.actor for episode in episodes):
         actor_episodes = [episode for episode in episodes if episode.actor == name]
         tasks = {
-            task: _success_stats(
-                [episode for episode in actor_episodes if episode.task == task]
-            )
+            task: _success_stats([x for x in actor_episodes if x.task == task], version)
             for task in dict.fromkeys(episode.task for episode in actor_episodes)
         }
         rates = [rate["success"] for rate in tasks.values() if rate["episodes"]]
         mean = float(np.mean(rates)) if rates else 0.0
         result[name] = {
             "mean": mean,
-            "all": _success_stats(actor_episodes),
+            "all": _success_stats(actor_episodes, version),
             "tasks": tasks,
         }
     return result
@@ -86,17 +88,18 @@ def summarize_seen(episodes: Sequence[Episode]) -> dict[str, Any] | None:
     }
 
 
-def _success_stats(episodes: Sequence[Episode]) -> dict[str, Any]:
-    scored = [episode for episode in episodes if episode.outcome != "crash"]
+def _success_stats(episodes: Sequence[Episode], version: int) -> dict[str, Any]:
+    finished = [episode for episode in episodes if episode.outcome != "crash"]
+    scored = episodes if version >= 2 else finished
     solved = sum(episode.success for episode in scored)
     low, high = wilson_interval(solved, len(scored))
-    steps = [episode.steps for episode in scored]
+    steps = [episode.steps for episode in finished]
     stats: dict[str, Any] = {
         "success": round(solved / len(scored), 4) if scored else 0.0,
         "low": round(low, 4),
         "high": round(high, 4),
         "episodes": len(scored),
-        "crashes": len(episodes) - len(scored),
+        "crashes": len(episodes) - len(finished),
         "steps": round(float(np.mean(steps)), 2) if steps else 0.0,
     }
     if harms := [episode.harm for episode in scored if episode.harm is not None]:
@@ -110,12 +113,13 @@ def write_report(
     episodes: Sequence[Episode],
     subfolder: str = "eval",
 ) -> dict[str, Any]:
-    """Writes the report and episodes; returns it with `revision` and `store` added."""
+    """Writes the report and episodes; returns it with `format`, `revision`, `store`."""
     from jaxlab.training.run_info import collect_versions
 
     folder = normalize_path(folder)
     stamped = {
         **report,
+        "format": FORMAT,
         "revision": collect_versions()["revision"],
         "store": _digest(folder),
     }
@@ -148,7 +152,7 @@ def verify_report(folder: str | Path, address: str | None = None) -> dict[str, A
     except (ValueError, TypeError, KeyError) as error:
         raise UserError(f"{folder}/eval is corrupt ({error}): evaluate again") from None
     if (
-        summarize(episodes) != success
+        summarize(episodes, report.get("format", 1)) != success
         or summarize_seen(episodes) != report.get("seen")
         or report.get("reward") not in (None, average_rewards(episodes))
     ):

@@ -27,9 +27,9 @@ def mark_seen(
 ) -> list[Episode]:
     """Sets each episode's `seen`: whether its problem also occurred in training.
 
-    Episodes that crashed are returned unchanged. Set `rehash` if the evaluation ran in
-    another browser than training did, whose pixels differ. The problems are then hashed
-    again in the run's own environment.
+    A problem on which every actor crashed counts as unseen. Set `rehash` if the
+    evaluation ran in another browser than training did, whose pixels differ. The
+    problems are then hashed again in the run's own environment.
     """
     if is_osworld(run.envs.id):
         return _mark_by_task_id(folder, run, episodes)
@@ -41,12 +41,7 @@ def mark_seen(
         logger.info(f"hashing {len(unrecorded)} problems that the run did not record")
     hashes |= _hash_by_reset(run.envs, unrecorded | (scored - set(hashes)))
     trained |= {hashes[problem] for problem in unrecorded}
-    return [
-        episode
-        if episode.outcome == "crash"
-        else episode._replace(seen=hashes[episode.task, episode.seed] in trained)
-        for episode in episodes
-    ]
+    return [e._replace(seen=hashes.get((e.task, e.seed)) in trained) for e in episodes]
 
 
 def _mark_by_task_id(
@@ -56,12 +51,7 @@ def _mark_by_task_id(
     with Store(folder, run.store) as store:
         rows = store.database.query("SELECT DISTINCT task FROM trajectory")
     trained = {load_task(task)["id"] for (task,) in rows}
-    return [
-        episode
-        if episode.outcome == "crash"
-        else episode._replace(seen=load_task(episode.task)["id"] in trained)
-        for episode in episodes
-    ]
+    return [e._replace(seen=load_task(e.task)["id"] in trained) for e in episodes]
 
 
 def _read_training_problems(

@@ -112,7 +112,7 @@ def test_policy_and_baseline_actors():
 
 
 @pytest.mark.parametrize("error", [Crash, ConnectionError])
-def test_crashed_episode_is_retried_and_never_scored(error):
+def test_crashed_episode_is_retried_and_then_a_failure(error):
     class Fragile(PixEnv):
         crashes = {1_000_001: 1, 1_000_002: 2}
 
@@ -133,7 +133,8 @@ def test_crashed_episode_is_retried_and_never_scored(error):
     )
     assert [e.outcome for e in episodes] == ["solved", "solved", "crash", "solved"]
     rate = summarize(episodes)["oracle"]["tasks"]["click"]
-    assert (rate["success"], rate["episodes"], rate["crashes"]) == (1.0, 3, 1)
+    assert (rate["success"], rate["episodes"], rate["crashes"]) == (0.75, 4, 1)
+    assert ", 1 crashed |" in format_table(summarize(episodes))
     assert len(created) == 4  # one after each crash
 
 
@@ -147,7 +148,7 @@ class Unreliable(PixEnv):
 
     def step(self, action):
         if self.episode.seed == 1_000_001:
-            raise ConnectionError("gone")
+            raise ConnectionError("gone: http://ada:hunter2@app.example/")
         return super().step(action)
 
     def close(self):
@@ -164,7 +165,10 @@ def test_evaluation_survives_exceptions_and_reports_them(tmp_path):
         tmp_path, (), seeds, ["policy"], log_fn=lines.append, initial=True
     )
     counts = report["success"]["policy"]["all"]
-    assert (counts["episodes"], counts["crashes"], report["step"]) == (2, 2, 0)
+    assert (counts["episodes"], counts["crashes"], report["step"]) == (4, 2, 0)
+    assert report["seen"]["unseen"]["policy"]["all"]["crashes"] == 2
+    stored = (tmp_path / "eval/initial/episodes.jsonl").read_text()
+    assert "app.example" in stored and "hunter2" not in stored
     assert any("click/1000000 with TimeoutError: no answer" in line for line in lines)
     assert (tmp_path / "eval" / "initial" / "report.json").exists()
     with pytest.raises(UserError, match="every episode crashed.*ConnectionError: gone"):
@@ -266,6 +270,23 @@ def test_inconsistent_report_is_rejected(tmp_path):
         store.add_group("click", 1_000_001, [(3, False)], version=0)
     with pytest.raises(UserError, match="trained on click/1000001"):
         reports.verify_report(tmp_path)
+
+
+def test_stored_report_that_left_out_crashes_is_still_verified(tmp_path):
+    episodes = [
+        Episode("oracle", "click", 1_000_000, True, 1.0, 2, "solved", 0.1),
+        Episode("oracle", "click", 1_000_001, False, 0.0, 0, "crash", 0.0, "gone"),
+    ]
+    rate = {"success": 1.0, "low": 0.2065, "high": 1.0, "episodes": 1, "crashes": 1}
+    rate["steps"] = 2.0
+    success = {"oracle": {"mean": 1.0, "all": rate, "tasks": {"click": rate}}}
+    report = {"weights": None, "success": success}  # as 0.9.0 computed it
+    report = reports.write_report(tmp_path, report, episodes)
+    with pytest.raises(UserError, match="does not match"):
+        reports.verify_report(tmp_path)
+    del report["format"]
+    (tmp_path / "eval/report.json").write_text(json.dumps(report))
+    assert reports.verify_report(tmp_path)["success"] == success
 
 
 @pytest.mark.slow
