@@ -1,12 +1,18 @@
 """Connects to an existing Ray cluster, or starts a local one."""
 
+import contextlib
 import os
 import signal
 import socket
+import sys
 import threading
+from collections.abc import Iterator
 from typing import Any
 
 from jaxlab.system.package import PACKAGE
+
+_MULTI_HOST_VARIABLE = "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"
+"""With 0, Ray listens only on loopback; despite the name, also on Linux."""
 
 
 def join(ray: Any, address: str | None, cpus: int, **options: Any) -> bool:
@@ -14,9 +20,9 @@ def join(ray: Any, address: str | None, cpus: int, **options: Any) -> bool:
 
     `address` is HOST:PORT, or ray://HOST:PORT from outside the cluster. "auto" uses
     RAY_ADDRESS (set in submitted jobs) or the cluster on this machine; "local" starts a
-    new one; None tries "auto", then starts a new one. A new cluster shuts down with
-    this process. `options` are passed to `ray.init`. The caller's handler of SIGTERM
-    stays in place.
+    new one; None tries "auto", then starts a new one. A new cluster listens only on
+    loopback, and shuts down with this process. `options` are passed to `ray.init`. The
+    caller's handler of SIGTERM stays in place.
 
     Raises:
         OSError, RuntimeError, ValueError: the cluster is unreachable.
@@ -41,13 +47,15 @@ def _init(ray: Any, address: str | None, cpus: int, options: dict[str, Any]) -> 
         address = os.environ.get("RAY_ADDRESS") or address
     if address is None:
         try:
-            ray.init(**new_cluster, **options)
+            with _bind_to_loopback():
+                ray.init(**new_cluster, **options)
             return True
         except ValueError:  # `ray start` left a cluster, whose size cannot be set
             ray.init(**runtime, **options)
             return False
     if address == "local":
-        ray.init(address, **new_cluster, **runtime, **options)
+        with _bind_to_loopback():
+            ray.init(address, **new_cluster, **runtime, **options)
         return True
     _check_reachable(address)
     try:
@@ -61,6 +69,29 @@ def _init(ray: Any, address: str | None, cpus: int, options: dict[str, Any]) -> 
         text = "it requires a token; set RAY_AUTH_MODE=token to send yours"
         raise ConnectionError(text) from error
     return False
+
+
+@contextlib.contextmanager
+def _bind_to_loopback() -> Iterator[None]:
+    """Makes a cluster that starts in the block listen only on loopback.
+
+    Ray replaces a `_node_ip_address` of 127.0.0.1 by the host's address, unless it is
+    limited to one host. Its processes inherit the variable, and this one has already
+    read it into a constant.
+    """
+    constants = sys.modules.get("ray._private.ray_constants")
+    settings = {} if constants is None else vars(constants)
+    was_enabled = settings.get("ENABLE_RAY_CLUSTER")
+    previous = os.environ.get(_MULTI_HOST_VARIABLE)
+    settings["ENABLE_RAY_CLUSTER"] = False
+    os.environ[_MULTI_HOST_VARIABLE] = "0"
+    try:
+        yield
+    finally:
+        settings["ENABLE_RAY_CLUSTER"] = was_enabled
+        del os.environ[_MULTI_HOST_VARIABLE]
+        if previous is not None:
+            os.environ[_MULTI_HOST_VARIABLE] = previous
 
 
 def _check_reachable(address: str) -> None:
