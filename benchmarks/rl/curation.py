@@ -48,6 +48,7 @@ from benchmarks.rl.support.evaluation import (
     summarize,
     summarize_gain,
 )
+from benchmarks.rl.support.rollouts import run_rollouts
 from jaxlab._compat import use_compilation_cache
 from jaxlab.cli import run_main
 from jaxlab.config import AdamW, load, to_json
@@ -58,7 +59,7 @@ from jaxlab.rl.data_manager.schema import IS_SUCCESS, TrajectoryRef
 from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.data_manager.trajectory import Trajectory
 from jaxlab.rl.env_cluster.factory import make_env
-from jaxlab.rl.env_cluster.local_rollout import EpisodeSpec, run_expert, run_rollouts
+from jaxlab.rl.env_cluster.local_rollout import EpisodeSpec, run_expert
 from jaxlab.rl.envs.elements import hash_problem
 from jaxlab.rl.evaluation.evaluate import load_policy
 from jaxlab.rl.training.update import clone_policy
@@ -183,7 +184,7 @@ class Study:
             }
         with Store(folder) as store:
             problems = [x for (x,) in store.database.query("SELECT hash FROM problem")]
-        inputs = self.policy, params, [self.env], self.specs, jax.random.key(seed)
+        inputs = self.policy, params, self.env, self.specs, jax.random.key(seed)
         rollouts = run_rollouts(
             *inputs, temperature=TEMPERATURES[decoding], act=self.act
         )

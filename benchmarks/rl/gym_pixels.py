@@ -126,8 +126,9 @@ def count_dart_successes(run: RLRun) -> dict[str, int]:
     """Counts the evaluation episodes that a run's last weights solve."""
     import jax
 
+    from benchmarks.rl.support.rollouts import run_rollouts
     from jaxlab.rl.env_cluster.factory import make_env
-    from jaxlab.rl.env_cluster.local_rollout import EpisodeSpec, run_rollouts
+    from jaxlab.rl.env_cluster.local_rollout import EpisodeSpec
     from jaxlab.rl.evaluation.evaluate import load_policy
 
     specs = [EpisodeSpec(seed, "goal", seed, limit=MAX_STEPS) for seed in EVAL_SEEDS]
@@ -136,7 +137,7 @@ def count_dart_successes(run: RLRun) -> dict[str, int]:
         policy, params, _ = load_policy(run.out, run, env.observation_space)
         for name, temperature in ("greedy", 0.0), ("sampled", 1.0):
             episodes = run_rollouts(
-                policy, params, [env], specs, jax.random.key(0), temperature=temperature
+                policy, params, env, specs, jax.random.key(0), temperature=temperature
             )
             counts[name] = sum(episode.is_success for episode in episodes)
     return counts

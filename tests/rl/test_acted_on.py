@@ -9,12 +9,13 @@ import numpy as np
 import pytest
 from gymnasium import spaces
 
+from benchmarks.rl.support.rollouts import run_rollouts
 from jaxlab.rl import messages
 from jaxlab.rl.config import Envs, PointerPolicy, RLRun, Rollout, TinyPolicy
 from jaxlab.rl.data_manager.trajectory import collate, decode
 from jaxlab.rl.env_cluster.factory import make_env
 from jaxlab.rl.env_cluster.host import EnvSlot, HostSpec
-from jaxlab.rl.env_cluster.local_rollout import EpisodeSpec, run_expert, run_rollouts
+from jaxlab.rl.env_cluster.local_rollout import EpisodeSpec, run_expert
 from jaxlab.rl.envs.api import Action, Kind, action_space, observation_space
 from jaxlab.rl.rollout_service.worker import PolicyServer, WorkerSpec
 from jaxlab.rl.training.update import build_learner
@@ -120,7 +121,7 @@ def test_importance_weights_are_one_without_staleness(
     specs = [EpisodeSpec(i, "task", i, limit=2 * STEPS) for i in range(EPISODES)]
     groups = [
         roll_out_on_host(run, server, params),
-        list(run_rollouts(policy, params, [env], specs, key, temperature=temperature)),
+        list(run_rollouts(policy, params, env, specs, key, temperature=temperature)),
     ]
     for traj in sum(groups, []):
         assert traj.text == TEXTS[0] and sorted({*traj.texts}) == TEXTS

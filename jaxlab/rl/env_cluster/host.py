@@ -15,21 +15,18 @@ import contextlib
 import os
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from jaxlab.redaction import redact_urls
 from jaxlab.rl import messages, protocol
 from jaxlab.rl.config import Envs
-from jaxlab.rl.data_manager.trajectory import (
-    Step,
-    encode,
-    max_storable_steps,
-    stack_steps,
-)
+from jaxlab.rl.data_manager.trajectory import encode, max_storable_steps
+from jaxlab.rl.env_cluster.episode import ActiveEpisode
 from jaxlab.rl.env_cluster.factory import make_env
-from jaxlab.rl.envs.action_conversion import to_env_action, unpack_action
-from jaxlab.rl.envs.api import copy_observation, is_flagged_success, score_episode
+from jaxlab.rl.envs.action_conversion import unpack_action
 from jaxlab.system.files import write_bytes
 
 SLOT_STATES: tuple[str, ...] = ("busy", "reset", "wait_policy", "wait_task", "down")
@@ -41,6 +38,8 @@ RESEND_INTERVAL_S = 5.0
 MAX_RESEND_INTERVAL_S = 60.0
 """The interval grows with a slow policy, since a request carries its screenshots."""
 CLOSE_TIMEOUT_S = 10.0
+_STEP_FIELDS = ("tokens", "logp", "entropy", "temperature", "version", "worker")
+"""The entries of `protocol.Acted` that a `Step` records."""
 
 
 class HostSpec(NamedTuple):
@@ -107,7 +106,8 @@ class EnvSlot:
                 except _SlotStopped:
                     break
                 except Exception as error:
-                    self._report_crash(channel, f"{type(error).__name__}: {error}")
+                    reason = redact_urls(f"{type(error).__name__}: {error}")
+                    self._report_crash(channel, reason)
             self._close()
 
     def _report_crash(self, channel: messages.Channel, reason: str) -> None:
@@ -123,11 +123,9 @@ class EnvSlot:
     def _close(self) -> None:
         env = self.env
         self.env = None
-        try:
-            if env is not None:
+        if env is not None:
+            with contextlib.suppress(Exception):  # it may be broken
                 env.close()
-        except Exception:  # it is being discarded because it is broken
-            pass
 
     def _run_rollout(self, channel: messages.Channel) -> None:
         self.timer.enter("wait_task")
@@ -140,55 +138,33 @@ class EnvSlot:
         started = time.time()
         start_time = time.monotonic()
         self.timer.enter("reset")
-        task = {"task": request["task"]}
-        observation, _ = self.env.reset(seed=request["seed"], options=task)
-        observation = copy_observation(observation)
-        steps: list[Step] = []
+        episode = ActiveEpisode(self.env, request["task"], request["seed"])
+        steps = episode.steps
         screens: list[messages.Screenshot] = []
-        reward = 0.0
-        terminated = False
-        truncated = False
-        info = {}
         # An episode too long to store is truncated and scored in its current state.
-        max_steps = min(request["cap"], max_storable_steps(observation["image"]))
-        while not terminated and not truncated and len(steps) < max_steps:
-            if self.abandoned.is_set():
-                return
+        storable = max_storable_steps(episode.observation["image"])
+        max_steps = min(request["cap"], storable)
+        while not episode.has_ended and len(steps) < max_steps:
             self.timer.enter("wait_policy")
-            screens.append(messages.compress_image(observation["image"]))
-            response = self._request_action(
-                channel, request, steps, screens, observation
-            )
+            screens.append(messages.compress_image(episode.observation["image"]))
+            response = self._request_action(channel, request, episode, screens)
             wait = self.timer.enter("busy")
-            previous = observation
-            action = to_env_action(
-                self.env, unpack_action(response["action"]), previous["text"]
-            )
-            observation, step_reward, terminated, truncated, info = self.env.step(
-                action
-            )
-            observation = copy_observation(observation)
-            reward += float(step_reward)
+            fields: dict[str, Any] = {
+                name: value for name, value in response.items() if name in _STEP_FIELDS
+            }
+            episode.step(unpack_action(response["action"]), wait=wait, **fields)
+            steps[-1] = steps[-1]._replace(busy=time.monotonic() - self.timer.since)
             self.steps += 1
-            steps.append(
-                Step(
-                    previous["image"],
-                    response["tokens"],
-                    response["logp"],
-                    response["entropy"],
-                    response["version"],
-                    response["worker"],
-                    wait,
-                    time.monotonic() - self.timer.since,
-                    previous["instruction"],
-                    previous["text"],
-                    response.get("temperature", 1.0),
-                )
-            )
-        unfinished = not terminated and not truncated
-        capped = unfinished and request["cap"] < self.spec.envs.max_steps
+        unfinished = not episode.has_ended
         self.timer.enter("busy")
-        reward, info = score_episode(self.env, reward, info, not unfinished)
+        trajectory = episode.finish(
+            id=request["rollout"],
+            group=request["group"],
+            cap_truncated=unfinished and request["cap"] < self.spec.envs.max_steps,
+            probe=request["probe"],
+            source="human" if any(step.version < 0 for step in steps) else "self",
+            started=started,
+        )._replace(seconds=time.monotonic() - start_time)
         self.timer.enter("wait_task")  # `step_timeout` does not apply to the encoding
         if unfinished and max_steps < request["cap"]:
             line = (
@@ -196,22 +172,6 @@ class EnvSlot:
                 f"{max_steps} such screenshots can be stored; lower envs.max_steps"
             )
             channel.send("line", protocol.Line(line=line))
-        trajectory = stack_steps(
-            steps,
-            id=request["rollout"],
-            task=request["task"],
-            seed=request["seed"],
-            group=request["group"],
-            final=observation["image"],
-            reward=reward,
-            flagged_success=is_flagged_success(reward, info) or None,
-            truncated=not terminated,
-            cap_truncated=capped,
-            probe=request["probe"],
-            source="human" if any(step.version < 0 for step in steps) else "self",
-            started=started,
-            seconds=time.monotonic() - start_time,
-        )
         blob = encode(trajectory)
         # Not synced: a rollout lost in a power failure is simply run again.
         write_bytes(self._spool_path(request["rollout"]), blob, sync=False)
@@ -233,10 +193,10 @@ class EnvSlot:
         self,
         channel: messages.Channel,
         request: protocol.Run,
-        steps: list[Step],
+        episode: ActiveEpisode,
         screens: list[messages.Screenshot],
-        observation: dict[str, Any],
     ) -> protocol.Acted:
+        steps = episode.steps
         t = len(steps)
         history = range(max(t - self.spec.screens + 1, 0), t)
         shown = range(t + 1 - (self.spec.max_screens or self.spec.screens), t)
@@ -245,8 +205,8 @@ class EnvSlot:
             rollout=request["rollout"],
             t=t,
             image=screens[t],
-            instruction=observation["instruction"],
-            text=observation["text"],
+            instruction=episode.observation["instruction"],
+            text=episode.observation["text"],
             least=request["least"],
             before=[
                 (screens[i] if i in shown else None, steps[i].tokens) for i in history
@@ -290,6 +250,10 @@ class EnvSlot:
     def _spool_path(self, rollout: int) -> Path:
         return Path(self.spec.spool) / f"{rollout}.trajectory"
 
+    def totals(self) -> dict[str, Any]:
+        """Returns the seconds in each state, and the numbers of steps and episodes."""
+        return self.timer.totals() | {"steps": self.steps, "episodes": self.episodes}
+
     def is_hung(self) -> bool:
         """Returns whether the environment has exceeded `step_timeout`."""
         timer = self.timer
@@ -305,7 +269,7 @@ def host_main(spec: HostSpec) -> None:
     """Runs a host process: its slots, their watchdog, and heartbeats."""
     Path(spec.spool).mkdir(parents=True, exist_ok=True)
     slots = [EnvSlot(spec, index) for index in range(spec.envs.slots)]
-    retired = dict.fromkeys((*SLOT_STATES, "steps", "episodes"), 0.0)
+    retired: Counter[str] = Counter()
     hung = 0
     with messages.connect(spec.keys) as channel:
         for _ in messages.heartbeat_ticks(channel):
@@ -314,14 +278,14 @@ def host_main(spec: HostSpec) -> None:
                     continue
                 hung += 1
                 _abandon(slot, channel)
-                _add_totals(retired, slot)
+                retired.update(slot.totals())
                 slots[index] = EnvSlot(spec, index)
             if hung > 2 * spec.envs.slots:
                 os._exit(HUNG_CODE)
-            totals = dict(retired)
+            totals = retired.copy()
             for slot in slots:
-                _add_totals(totals, slot)
-            channel.send("beat", protocol.Beat(name=spec.name, totals=totals))
+                totals.update(slot.totals())
+            channel.send("beat", protocol.Beat(name=spec.name, totals=dict(totals)))
     for slot in slots:
         slot.abandoned.set()
     deadline = time.monotonic() + CLOSE_TIMEOUT_S
@@ -342,10 +306,3 @@ def _abandon(slot: EnvSlot, channel: messages.Channel) -> None:
     abort = getattr(inner, "abort", None)  # for example, kills a hung browser
     if abort is not None:
         threading.Thread(target=abort, daemon=True).start()
-
-
-def _add_totals(totals: dict[str, float], slot: EnvSlot) -> None:
-    for state, seconds in slot.timer.totals().items():
-        totals[state] += seconds
-    totals["steps"] += slot.steps
-    totals["episodes"] += slot.episodes

@@ -35,8 +35,6 @@ class WorkerState:
     in_flight: dict[RequestId, Act] = field(default_factory=dict)
     last: int = 0
     """Sequence number of the last request dispatched to it."""
-    totals: dict[str, float] = field(default_factory=dict)
-    seen: float = 0.0
 
     @property
     def is_serving(self) -> bool:

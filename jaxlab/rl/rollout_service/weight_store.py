@@ -97,8 +97,9 @@ def load_weights(
     sha256: str,
     template: optax.Params,
     cache: dict[str, Any] | None = None,
+    convert: Callable[[np.ndarray], Any] = jnp.asarray,
 ) -> Any:
-    """Reads weights, with their shards and frozen weights, onto the default device.
+    """Reads weights, with their shards and frozen weights.
 
     Args:
         path: the file.
@@ -106,23 +107,13 @@ def load_weights(
         template: the structure, as arrays or shapes. Where it has float32, bfloat16 may
             be stored and is kept, and vice versa.
         cache: keeps the frozen weights on the device, for later calls with this dict.
+        convert: receives each NumPy array; the default puts it on the default device.
 
     Raises:
         ValueError: a checksum, a shape or a dtype does not match.
         FileNotFoundError: a file is missing.
     """
-    return read_weights(Path(path), sha256, template, jnp.asarray, cache)
-
-
-def read_weights(
-    path: Path,
-    sha256: str,
-    template: optax.Params,
-    convert: Callable[[np.ndarray], Any] = np.asarray,
-    cache: dict[str, Any] | None = None,
-) -> Any:
-    """Like `load_weights`, but passes each NumPy array through `convert`."""
-    arrays = _read_file(path, sha256, convert, {} if cache is None else cache)
+    arrays = _read_file(Path(path), sha256, convert, {} if cache is None else cache)
     expected = _flatten(template)
     for name, leaf in expected.items():
         x = arrays.get(name)

@@ -117,6 +117,16 @@ def worker_main(
                 to_load = None
 
 
+@jax.jit
+def derive_step_keys(key: jax.Array, ids: Any) -> jax.Array:
+    """Derives one PRNG key for each (episode id, step) of `ids`, uint32 [batch, 2]."""
+
+    def fold(pair: jax.Array) -> jax.Array:
+        return jax.random.fold_in(jax.random.fold_in(key, pair[0]), pair[1])
+
+    return jax.vmap(fold)(ids)
+
+
 class PolicyServer:
     """Runs batched policy inference on one device."""
 
@@ -133,14 +143,9 @@ class PolicyServer:
         self.compiled = False
         devices = jax.local_devices()  # the trainer uses the first ones
         self.device = devices[-1 - self.index % len(devices)]
-        root = jax.random.key(run.seed)
+        derive_keys = partial(derive_step_keys, jax.random.key(run.seed))
         policy = self.policy
         self.temperature = temperature = float(run.rollout.temperature)
-
-        def derive_keys(ids: jax.Array) -> jax.Array:
-            return jax.vmap(
-                lambda i: jax.random.fold_in(jax.random.fold_in(root, i[0]), i[1])
-            )(ids)
 
         def act(
             params: optax.Params, images: object, instruction: jax.Array, ids: jax.Array
@@ -167,14 +172,17 @@ class PolicyServer:
 
     def _build_input(self, params: optax.Params, request: dict[str, Any]) -> ImageInput:
         """Returns a request's screenshots, or their features if the policy has any."""
-        image = request["image"]
-        history = request.get("before", ())
-        if (encode := self.policy.encode) is not None:
-            image = encode(params, image[None])[0]
-            history = [
-                (None if x is None else encode(params, x[None])[0], tokens)
-                for x, tokens in history
-            ]
+        encode = self.policy.encode
+
+        def read(screenshot: messages.Screenshot) -> np.ndarray:
+            image = np.asarray(screenshot)  # decompresses it
+            return image if encode is None else encode(params, image[None])[0]
+
+        image = read(request["image"])
+        history = [
+            (None if screenshot is None else read(screenshot), tokens)
+            for screenshot, tokens in request.get("before", ())
+        ]
         return build_image_input(self.policy, image, history)
 
     def _prefill_once(
@@ -200,11 +208,7 @@ class PolicyServer:
     def load_params(self, load: Callable[[optax.Params], optax.Params]) -> optax.Params:
         """Calls `load(template)` without allocating on the trainer's device."""
         with jax.default_device(self.device):
-            return self.to_device(load(self.template))
-
-    def to_device(self, params: optax.Params) -> optax.Params:
-        """Moves parameters to this worker's device."""
-        return jax.device_put(params, self.device)
+            return jax.device_put(load(self.template), self.device)
 
     def warm_up(self, params: optax.Params) -> None:
         """Compiles the policy for every bucket size."""
@@ -223,20 +227,14 @@ class PolicyServer:
         padded = [*batch, *[batch[-1]] * (size - len(batch))]
         # Monitoring rollouts have negative ids, and `fold_in` takes unsigned ones.
         ids = np.array([(r["rollout"] % 2**31, r["t"]) for r in padded], np.uint32)
-        images = [self._build_input(params, _decompress(r)) for r in batch]
+        images = [self._build_input(params, r) for r in batch]
         images += images[-1:] * (size - len(batch))
         instructions = np.stack([r["instruction"] for r in padded])
         if self.policy.prefill is None:
             sampled = self._act(params, stack_image_inputs(images), instructions, ids)
         else:
-            states = list(
-                map(
-                    partial(self._prefill_once, params),
-                    images,
-                    instructions,
-                    strict=False,
-                )
-            )
+            prompts = zip(images, instructions, strict=True)
+            states = [self._prefill_once(params, *prompt) for prompt in prompts]
             sampled = self._decode(params, states, ids)
         tokens, logp, entropy = map(np.asarray, sampled)
         return [
@@ -276,12 +274,3 @@ def _load(
     if not server.compiled:
         server.warm_up(params)
     return _Weights(params, version, sha256)
-
-
-def _decompress(request: dict[str, Any]) -> dict[str, Any]:
-    """Returns a request with all its screenshots as arrays."""
-    before = [
-        (None if x is None else np.asarray(x), tokens)
-        for x, tokens in request.get("before", ())
-    ]
-    return request | {"image": np.asarray(request["image"]), "before": before}

@@ -101,11 +101,6 @@ class Backend(ABC):
             if self.code(handle) is None:
                 self.kill(handle)
 
-    def pid(self, name: str) -> int | None:
-        """Returns a process's id, or None while it is down."""
-        handle = self.processes[name].handle
-        return None if handle is None else self.handle_pid(handle)
-
     @abstractmethod
     def start(self, process: ManagedProcess) -> Any:
         """Starts a process and returns a handle to it."""
@@ -117,10 +112,6 @@ class Backend(ABC):
     @abstractmethod
     def kill(self, handle: Any) -> None:
         """Kills a process immediately."""
-
-    @abstractmethod
-    def handle_pid(self, handle: Any) -> int | None:
-        """Returns the process id for a handle."""
 
 
 class LocalBackend(Backend):
@@ -157,22 +148,21 @@ class LocalBackend(Backend):
         handle.kill()
         handle.join(10.0)  # a process that is stuck in a driver may never exit
 
-    def handle_pid(self, handle: BaseProcess) -> int | None:
-        """Returns the process id."""
-        return handle.pid
+    def pid(self, name: str) -> int | None:
+        """Returns a process's id, or None while it is down."""
+        handle = self.processes[name].handle
+        return None if handle is None else handle.pid
 
 
 def run_child_in(
     environment: dict[str, str], main: Callable[[Any], None], spec: object
 ) -> None:
-    """Calls `run_child` with these variables; a fork server has those of its start."""
+    """Runs `main(spec)` and kills its leftover children; the parent handles SIGINT.
+
+    It sets the variables of `environment`, since a fork server has those of its start.
+    """
     os.environ.clear()
     os.environ.update(environment)
-    run_child(main, spec)
-
-
-def run_child(main: Callable[[Any], None], spec: object) -> None:
-    """Runs `main(spec)` and kills its leftover children; the parent handles SIGINT."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     os.environ.setdefault("XLA_PYTHON_CLIENT_PREALLOCATE", "false")  # shared GPU

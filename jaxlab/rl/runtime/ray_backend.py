@@ -57,10 +57,6 @@ class ProcessActor:
                 f"({error.strerror}), so relative paths start at {os.getcwd()}"
             )
 
-    def pid(self) -> int:
-        """Returns the actor's process id."""
-        return os.getpid()
-
     def main(self, main: Callable[[Any], None], spec: object) -> None:
         """Runs `main(spec)`, then kills any child processes that it left."""
         os.environ.setdefault("XLA_PYTHON_CLIENT_PREALLOCATE", "false")
@@ -105,7 +101,7 @@ class RayBackend(Backend):
             self.address = ray.util.get_node_ip_address()
         # Request no CPUs if the cluster is too small, so that the run still starts.
         self._cpus = int(ray.cluster_resources().get("CPU", 0) >= num_actors)
-        # The second thread answers `pid` while the first runs `main`.
+        # The second thread answers other calls while the first runs `main`.
         self._actor = self._ray.remote(max_restarts=0, max_concurrency=2)(ProcessActor)
         gpus = [int(x["Resources"].get("GPU", 0)) for x in ray.nodes() if x["Alive"]]
         self._trainer_gpus, self._worker_gpus = plan_gpus(run, gpus)
@@ -169,10 +165,6 @@ class RayBackend(Backend):
     def kill(self, handle: Any) -> None:
         """Kills an actor immediately."""
         self._ray.kill(handle[0])
-
-    def handle_pid(self, handle: Any) -> int | None:
-        """Returns the actor's process id."""
-        return self._ray.get(handle[0].pid.remote(), timeout=30)
 
     def stop(self, seconds: float, listen: Callable[[], None] = lambda: None) -> None:
         """Stops all actors, and the cluster if this process started it."""

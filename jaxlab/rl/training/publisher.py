@@ -4,12 +4,13 @@ from pathlib import Path
 from typing import Any
 
 import jax
+import numpy as np
 
 from jaxlab.core.param_types import merge_params, split_adapters
 from jaxlab.rl.config import RLRun
 from jaxlab.rl.rollout_service.weight_store import (
     FROZEN_FILE,
-    read_weights,
+    load_weights,
     save_weights,
 )
 from jaxlab.rl.training.update import cast_matrices
@@ -45,7 +46,8 @@ class Publisher:
 
         Raises OSError or ValueError if they are missing or corrupt.
         """
-        stored = read_weights(self.frozen_path, sha256, _select(shapes, frozen=True))
+        template = _select(shapes, frozen=True)
+        stored = load_weights(self.frozen_path, sha256, template, convert=np.asarray)
         self.frozen_sha256 = sha256
         structure = jax.tree.structure(split_adapters(shapes)[1])
         return structure.unflatten(jax.tree.leaves(stored))

@@ -235,8 +235,6 @@ class FakeBackend(Backend):
 
     def kill(self, handle): ...
 
-    def handle_pid(self, handle): ...
-
 
 @pytest.mark.parametrize(
     "code, lived, waits",

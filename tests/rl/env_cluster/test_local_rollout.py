@@ -5,6 +5,7 @@ import jax
 import numpy as np
 import pytest
 
+from benchmarks.rl.support.rollouts import run_rollouts
 from jaxlab.rl.algorithm.intervals import wilson_interval
 from jaxlab.rl.config import TinyPolicy
 from jaxlab.rl.data_manager.trajectory import Trajectory
@@ -12,7 +13,6 @@ from jaxlab.rl.env_cluster.local_rollout import (
     EpisodeSpec,
     collect_demonstrations,
     run_expert,
-    run_rollouts,
     sample_seeds,
 )
 from jaxlab.rl.envs.api import Action, Crash, Kind, action_space
@@ -34,21 +34,20 @@ def same(a: Trajectory, b: Trajectory) -> bool:
     )
 
 
-def roll_out(slots, **options):
+def roll_out(order=1, **options):
     policy, params = setup()
     specs = [
         EpisodeSpec(10 + i, "color", i % 5, group=i // 2, limit=3) for i in range(11)
     ]
-    envs = [PixEnv("color") for _ in range(slots)]
     trajectories = run_rollouts(
-        policy, params, envs, specs, jax.random.key(1), **options
+        policy, params, PixEnv("color"), specs[::order], jax.random.key(1), **options
     )
     return {traj.id: traj for traj in trajectories}, specs
 
 
 @pytest.mark.slow
 def test_each_episode_is_run_once_and_recorded_fully():
-    trajectories, specs = roll_out(4)
+    trajectories, specs = roll_out()
     assert sorted(trajectories) == [spec.id for spec in specs]
     for spec in specs:
         traj = trajectories[spec.id]
@@ -67,30 +66,17 @@ def test_each_episode_is_run_once_and_recorded_fully():
 
 @pytest.mark.slow
 def test_sampling_depends_only_on_key_and_spec():
-    one, _ = roll_out(4)
-    two, _ = roll_out(7)
-    for name in one:
-        # Another batch size compiles another program, which may round differently.
-        assert np.array_equal(one[name].tokens, two[name].tokens)
-        np.testing.assert_allclose(one[name].logp, two[name].logp, atol=1e-5)
+    one, _ = roll_out()
+    two, _ = roll_out(order=-1)
+    assert all(same(one[name], two[name]) for name in one)
 
 
 @pytest.mark.slow
 def test_the_temperature_reaches_the_policy():
-    warm, _ = roll_out(4)
-    cold, _ = roll_out(4, temperature=0.0)
+    warm, _ = roll_out()
+    cold, _ = roll_out(temperature=0.0)
     for name in warm:
         assert cold[name].entropy[0].sum() < warm[name].entropy[0].sum()
-
-
-@pytest.mark.slow
-def test_options_reach_the_environment():
-    shuffled, _ = roll_out(4, options={"shuffled": True})
-    baseline, _ = roll_out(4)
-    assert any(shuffled[i].text != baseline[i].text for i in baseline)
-    assert all(
-        np.array_equal(shuffled[i].images[0], baseline[i].images[0]) for i in baseline
-    )
 
 
 @pytest.mark.parametrize("task", ["click", "check", "enter", "drag", "form"])
@@ -178,7 +164,7 @@ def test_reward_includes_final_score_in_every_rollout_path():
     policy, params = setup()
     params["kind"] = np.array([50.0, 0.0], np.float32)  # it always clicks
     key, spec = jax.random.key(0), EpisodeSpec(1, "x", 0, limit=2)
-    [one] = run_rollouts(policy, params, [TwoClickEnv()], [spec], key)
+    [one] = run_rollouts(policy, params, TwoClickEnv(), [spec], key)
     assert (one.length, one.reward, one.truncated) == (2, 1.0, True)
     [demos] = run_expert(policy, TwoClickEnv(), [EpisodeSpec(1, "x", 0)])
     assert (demos.length, demos.reward, demos.truncated) == (3, 1.0, False)

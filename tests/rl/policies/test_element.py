@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 import threadpoolctl
 
+from benchmarks.rl.support.rollouts import run_rollouts
 from jaxlab.config import AdamW
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.rl.config import (
@@ -25,7 +26,7 @@ from jaxlab.rl.config import (
 from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.data_manager.trajectory import collate, decode, encode
 from jaxlab.rl.env_cluster.factory import wrap_with_tokenizer
-from jaxlab.rl.env_cluster.local_rollout import EpisodeSpec, run_expert, run_rollouts
+from jaxlab.rl.env_cluster.local_rollout import EpisodeSpec, run_expert
 from jaxlab.rl.envs.api import action_space, observation_space
 from jaxlab.rl.envs.elements import (
     KINDS,
@@ -118,7 +119,7 @@ def test_decoding_and_scoring_have_the_same_constraint(config):
     policy, env = build(config)
     params = jax.device_put(random_params(policy))
     key, specs = jax.random.key(0), list_specs(range(6))
-    rollouts = run_rollouts(policy, params, [env], specs, key, temperature=2.0)
+    rollouts = run_rollouts(policy, params, env, specs, key, temperature=2.0)
     rollouts = [decode(encode(x)) for x in rollouts]
     for rollout in rollouts:
         valid = list_actions(decode_page(rollout.text))
@@ -158,7 +159,7 @@ def test_cloning_pooled_demonstrations_solves_unseen_problems(config, tmp_path):
     key, cloning = jax.random.key(0), Cloning(150, 32, optimizer=AdamW(lr=2e-2))
     *_, (params, _) = clone_policy(cloning, policy, policy.init(key), demos, 0)
     specs = list_specs(range(100, 110))
-    for episode in run_rollouts(policy, params, [env], specs, key, temperature=0.0):
+    for episode in run_rollouts(policy, params, env, specs, key, temperature=0.0):
         assert hash_problem(episode.text, episode.images[0]) not in seen
         assert episode.reward == 1
 

@@ -10,13 +10,14 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
+from benchmarks.rl.support.rollouts import run_rollouts
 from jaxlab.commands import env as env_command
 from jaxlab.config import AdamW, LoRA
 from jaxlab.data.tokenizer import byte_tokenizer
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.rl.config import Cloning, Envs, RLRun, VLMPolicy, resolve_defaults, validate
 from jaxlab.rl.env_cluster.factory import wrap_with_tokenizer
-from jaxlab.rl.env_cluster.local_rollout import EpisodeSpec, run_expert, run_rollouts
+from jaxlab.rl.env_cluster.local_rollout import EpisodeSpec, run_expert
 from jaxlab.rl.envs import elements
 from jaxlab.rl.envs.api import action_space, observation_space
 from jaxlab.rl.envs.elements import Element, Page, PastAction
@@ -300,5 +301,5 @@ def test_cloning_learns_to_type_a_span_and_to_hover():
     cloning = Cloning(updates=60, batch_size=4, optimizer=optimizer)
     *_, (params, _) = clone_policy(cloning, policy, random_params(policy), demos, 0)
     key = jax.random.key(0)
-    (episode,) = run_rollouts(policy, params, [env], specs, key, temperature=0.0)
+    (episode,) = run_rollouts(policy, params, env, specs, key, temperature=0.0)
     assert episode.reward == 1

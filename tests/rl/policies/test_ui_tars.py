@@ -14,6 +14,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from benchmarks.rl.support.rollouts import run_rollouts
 from jaxlab.data import bpe
 from jaxlab.data.tokenizer import ChatText, load_tokenizer
 from jaxlab.errors import ConfigError
@@ -23,7 +24,7 @@ from jaxlab.rl.config import Envs, RLRun, VLMPolicy, resolve_defaults
 from jaxlab.rl.data_manager.trajectory import collate, gather_history
 from jaxlab.rl.env_cluster import host
 from jaxlab.rl.env_cluster.factory import prepare_env
-from jaxlab.rl.env_cluster.local_rollout import EpisodeSpec, run_rollouts
+from jaxlab.rl.env_cluster.local_rollout import EpisodeSpec
 from jaxlab.rl.envs import action_conversion
 from jaxlab.rl.envs import gestures as g
 from jaxlab.rl.envs.action_conversion import pack_action, to_env_action, unpack_action
@@ -146,7 +147,7 @@ def roll_out(run):
     inputs = []
     act = script_responses(run, inputs)
     specs = [EpisodeSpec(0, "task", 0)]
-    (trajectory,) = run_rollouts(policy, {}, [env], specs, jax.random.key(0), act=act)
+    (trajectory,) = run_rollouts(policy, {}, env, specs, jax.random.key(0), act=act)
     return SimpleNamespace(env=env, policy=policy, inputs=inputs, trajectory=trajectory)
 
 

@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
+from benchmarks.rl.support.rollouts import run_rollouts
 from jaxlab.config import LoRA
 from jaxlab.data import bpe
 from jaxlab.data.tokenizer import load_tokenizer
@@ -36,7 +37,7 @@ from jaxlab.rl.config import (
 from jaxlab.rl.data_manager.schema import TrajectoryRef
 from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.data_manager.trajectory import collate, decode, encode, gather_history
-from jaxlab.rl.env_cluster.local_rollout import EpisodeSpec, run_expert, run_rollouts
+from jaxlab.rl.env_cluster.local_rollout import EpisodeSpec, run_expert
 from jaxlab.rl.envs import gestures as g
 from jaxlab.rl.envs.action_conversion import (
     gesture_to_action,
@@ -126,7 +127,7 @@ def test_act_and_score_agree(small, score):
 def test_learner_inputs_match_rollout_inputs(small, score):
     policy, params, env = small
     jobs = [EpisodeSpec(i, "enter", i, limit=4) for i in range(2)]
-    rollouts = list(run_rollouts(policy, params, [env], jobs, jax.random.key(0)))
+    rollouts = list(run_rollouts(policy, params, env, jobs, jax.random.key(0)))
     rollouts = [decode(encode(trajectory)) for trajectory in rollouts]
     batch = collate([rollouts], 0, steps=9, screens=3)
     assert batch.images.shape == (9, 64, 64, 3)
