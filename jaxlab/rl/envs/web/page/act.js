@@ -120,6 +120,7 @@ const prepare = async (action) => {
   if (!entry) return miss(action);
   targets[step] = entry.e;
   if (entry.key) return startInputs(pressKey(entry, action));
+  if (kind === 'type') typedTexts.add(action.text);
   if (kind === 'type' || kind === 'clear') return startInputs(enterText(entry, action));
   if (kind === 'select') return selectOption(entry, action);
   return prepareMouse(entry, action);

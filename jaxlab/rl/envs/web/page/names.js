@@ -82,7 +82,7 @@ const nameFromOthers = (others, walk, referenced) => others.map((other) => {
 const readLabel = (e, walk, embedded) => {
   const ids = walk.referenced ? null : e.getAttribute('aria-labelledby')?.split(/\s+/);
   const references = ids?.map((id) => e.getRootNode().getElementById(id)).filter(Boolean) ?? [];
-  const value = embedded && (isField(e) || e.localName === 'select') && valueOf(e);
+  const value = embedded && (isField(e) || e.localName === 'select') && listedValueOf(e);
   walk.used.add(e);
   const label = nameFromOthers(references, walk, true) || value || e.getAttribute('aria-label')?.trim();
   if (label) return label;
@@ -129,6 +129,17 @@ const valueOf = (e) => {
   if (isField(e) || e.type === 'range') return e.value ?? e.innerText;
   return e.getAttribute('aria-valuetext') ?? e.getAttribute('aria-valuenow') ?? '';
 };
+const PASSWORD_MASK = '********';
+const passwordFields = new WeakSet(); // a button may later turn one into a text field
+const typedTexts = new Set();
+// Listings are stored, so from version 5 on they mask a password. One that the agent has
+// typed is a part of its instruction, and shows it that the field is done.
+const listedValueOf = (e) => {
+  if (e.type === 'password' || /password/i.test(e.getAttribute('autocomplete') ?? '')) passwordFields.add(e);
+  const value = valueOf(e);
+  const isSecret = settings.version >= 5 && passwordFields.has(e) && value && !typedTexts.has(value);
+  return isSecret ? PASSWORD_MASK : value;
+};
 const stateOf = (e) => {
   const aria = (name) => e.getAttribute(`aria-${name}`) === 'true';
   const state = {
@@ -145,13 +156,17 @@ const stateOf = (e) => {
 const MAX_ICON_PARTS = 6;
 const ICON_ATTRIBUTES = ['data-icon', 'data-testid', 'data-test', 'data-action', 'icon', 'name', 'title',
   'aria-label', 'data-tooltip', 'data-original-title', 'data-bs-original-title', 'data-bs-title'];
+// An address may hold a password, a token or a session's cookie. From version 5 on, only
+// its path is read, and a parameter that names an action.
+const dropCredentials = (url) => (settings.version < 5 ? url : url?.replace(/\/\/[^/]*@/, '//')
+  .replace(/[?&;#][^?&;#=]*=[^&;#]*/g, (parameter) => (/^.(action|do|op|cmd|mode)=/.test(parameter) ? parameter : '')));
 const describeIcon = (e) => {
   const parts = [e];
   for (let i = 0; i < parts.length && parts.length < MAX_ICON_PARTS; i++)
     parts.push(...childrenOf(parts[i]).filter(isElement));
   const host = e.getRootNode().host;
   const words = [...parts.slice(0, MAX_ICON_PARTS), ...(host ? [host] : [])].flatMap((part) => {
-    const file = part.getAttribute('src') ?? part.getAttribute('href') ?? part.getAttribute('xlink:href');
+    const file = dropCredentials(part.getAttribute('src') ?? part.getAttribute('href') ?? part.getAttribute('xlink:href'));
     return [
       ...ICON_ATTRIBUTES.map((name) => part.getAttribute(name)),
       file?.startsWith('data:') ? '' : file?.match(/([^/#]+?)(\.\w+)?\/?$/)?.[1],

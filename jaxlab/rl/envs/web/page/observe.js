@@ -22,7 +22,7 @@ const describe = (entry, findContext) => {
   const name = nameOf(e);
   // A library's select shows its choice beside an input that stays empty, as does a code editor.
   const display = isField(e) ? widgetOf(e) : role === 'combobox' && e.localName !== 'select' && e;
-  const value = clean(valueOf(e) || (display ? textOf(display) : ''));
+  const value = clean(listedValueOf(e) || (display ? textOf(display) : ''));
   const clearable = hasAllKeys() && isField(e) && !e.readOnly && value;
   const extra = { offscreen, hoverable, double_clickable: doubleClickable, clearable };
   return {
@@ -175,6 +175,7 @@ const observe = async ({ offscreen, listsFirst, version }) => {
 // Forgets the last episode, on a page that is not loaded again.
 const reset = () => {
   targets = [];
+  typedTexts.clear();
   missedStep = -1;
   scrollerAges = new Map();
 };
