@@ -155,10 +155,9 @@ def train(
         child_keys = keys._replace(master_secret="")
         add_processes(backend, absolute, child_keys, space, mains, env_steps)
         loop = MainLoop(run, coordinator, backend, logger.info, stats)
-        dashboard = (
-            None if run.dashboard_port is None else stack.enter_context(serve(run))
-        )
-        if dashboard is not None:
+        dashboard = None
+        if run.dashboard_port is not None:
+            dashboard = stack.enter_context(serve(coordinator, stats))
             # The user needs its token, which expires with this process.
             logger.info(f"dashboard: {dashboard.address}", redact=False)
         try:
@@ -166,7 +165,7 @@ def train(
                 while not coordinator.finished and not signals:
                     loop.tick()
                     if dashboard is not None:
-                        dashboard.tick(coordinator, loop.stats)
+                        dashboard.tick()
                     if watch is not None:
                         watch(coordinator, backend)
             is_interrupted = bool(signals) and not coordinator.finished

@@ -37,7 +37,7 @@ SECURITY_HEADERS = {
 }
 """Set on every response: no third-party resources, and no embedding by other sites."""
 _HOST = re.compile(r"(?:127\.0\.0\.1|localhost)(?::(\d+))?")
-_FILES = ("page.html", "page.js", "page.css")
+_STATIC_SUFFIXES = (".html", ".js", ".css")
 
 
 def listen(port: int) -> socket.socket:
@@ -107,12 +107,14 @@ def create_app(routes: Sequence["Route"], token: str) -> "Starlette":
 
 
 def static_endpoint(folder: Path) -> Callable[["Request"], Awaitable["Response"]]:
-    """Returns an endpoint that serves page.html, page.js and page.css from `folder`."""
+    """Returns an endpoint that serves `folder`'s pages, scripts and styles."""
     from starlette.responses import FileResponse, Response
 
     async def endpoint(request: "Request") -> "Response":
-        name = request.url.path.rpartition("/")[2] or _FILES[0]
-        return FileResponse(folder / name) if name in _FILES else Response("", 404)
+        path = folder / (request.url.path.rpartition("/")[2] or "page.html")
+        if path.suffix in _STATIC_SUFFIXES and path.is_file():
+            return FileResponse(path)
+        return Response("", 404)
 
     return endpoint
 
@@ -127,13 +129,15 @@ def stream_events(
 
     `get_state(first)` is polled every `period` seconds, and returns {} while there is
     no state; `first` is True until there is one. A change of `ignored_keys` alone
-    triggers no event.
+    triggers no event. The state at the server's end is still sent.
     """
     from starlette.responses import StreamingResponse
 
     async def lines() -> AsyncIterator[str]:
         last: dict[str, Any] = {}
-        while not request.app.state.ending:
+        is_last = False
+        while not is_last:
+            is_last = request.app.state.ending
             state = await asyncio.to_thread(get_state, not last)
             compared = {
                 key: value for key, value in state.items() if key not in ignored_keys
@@ -141,7 +145,7 @@ def stream_events(
             changed = compared and compared != last
             last = compared
             yield f"data: {json.dumps(state)}\n\n" if changed else ": still here\n\n"
-            await asyncio.sleep(period)
+            await asyncio.sleep(0 if is_last else period)
 
     return StreamingResponse(lines(), media_type="text/event-stream")
 

@@ -2,7 +2,6 @@
 
 import contextlib
 import importlib
-import json
 import os
 import re
 import socket
@@ -139,11 +138,11 @@ def use_dashboard(wait_for):
     patterns = [re.escape(x).replace(r"\{user\}", r"\S+") for x in wordings]
     assert re.match("|".join(patterns), find("#live .text", "e.textContent"))
     find(".take:enabled", "!e.click()")
-    find("#manual-state", "e.textContent.startsWith('your action')")
-    rollout = "snapshot.slots[manual.slot].rollout"
-    before = json.dumps(wait_for(f"String({rollout})"))
-    find("#manual-choices button", "e.textContent == 'finish' && !e.click()")
-    wait_for(f"{rollout} != {before}")
+    find("#problem", "!e.hidden && !e.inert && !isBusy")
+    find("#finish", "!e.click()")
+    find("#message", "e.textContent.startsWith('Not solved')")
+    find("#quit", "!e.click()")
+    find("#live .text", "e.textContent")
     find("#show-stored", "!e.click()")
     find("tr[data-episode='pool/1']", "!e.click()")
     assert '"Yes, I’m sure"' in find("#replay-actions", "e.textContent")

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from benchmarks.rl.support.commands import measure_training
 from benchmarks.rl.support.evaluation import cache_json, log
@@ -14,15 +14,22 @@ from jaxlab import rl
 from jaxlab.config import load
 from jaxlab.errors import UserError
 from jaxlab.rl.config import RLRun, resolve_defaults
-from jaxlab.rl.dashboard.manual import serialize_manual_action
 from jaxlab.rl.data_manager import queries
 from jaxlab.rl.env_cluster.factory import make_env
 from jaxlab.rl.recording.archive import Archive
 from jaxlab.rl.recording.encoding import Encoder
+from jaxlab.rl.recording.manual import serialize_manual_action
 from jaxlab.rl.recording.session import Session
 
 RECORDINGS = 5
 Row = dict[str, Any]
+
+
+class Call(NamedTuple):
+    """The outcome of `rl.act`, and the lines that it has logged."""
+
+    outcome: str
+    actions: list[str]
 
 
 def record(run: RLRun, folder: Path) -> None:
@@ -57,6 +64,16 @@ def _train(config: str, out: Path, seed: int) -> Row:
     with rl.Store(out / "run") as store:
         steps = queries.count_env_steps(store.database)
     return {"cpu_minutes": minutes, "env_steps": steps}
+
+
+def call_agent(folder: Path, url: str, instruction: str, **options: Any) -> Call:
+    """Calls `rl.act`; its outcome is "error" if it raises, as on an unknown page."""
+    lines: list[str] = []
+    try:
+        result = rl.act(folder, url, instruction, log_fn=lines.append, **options)
+    except UserError as error:
+        return Call("error", [*lines, str(error)])
+    return Call(result.outcome, lines)
 
 
 def summarize_calls(rows: Sequence[Row]) -> Row:

@@ -3,7 +3,6 @@
 import time
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Mapping, Sequence
-from functools import partial
 from statistics import fmean, variance
 from typing import Any
 
@@ -47,10 +46,8 @@ class RunStats:
 
     def __init__(self, run: RLRun) -> None:
         self.run = run
-        self.rewards = {task: deque(maxlen=_WINDOW) for task in run.envs.tasks}
-        """For each task's latest rollouts, 1 for a success and otherwise 0."""
-        self._returns = defaultdict(partial(deque[float], maxlen=_WINDOW))
-        """The rewards of the same rollouts."""
+        self._results = {task: deque(maxlen=_WINDOW) for task in run.envs.tasks}
+        """The reward of each task's latest rollouts, and whether they succeeded."""
         self._lowest_positive = 1.0
         self._has_succeeded = False
         self.lengths: deque[int] = deque(maxlen=256)
@@ -88,8 +85,8 @@ class RunStats:
                 self._record_result(task, reward, is_success)
 
     def _record_result(self, task: str, reward: float, is_success: bool) -> None:
-        self.rewards.setdefault(task, deque(maxlen=_WINDOW)).append(float(is_success))
-        self._returns[task].append(reward)
+        results = self._results.setdefault(task, deque(maxlen=_WINDOW))
+        results.append((reward, is_success))
         self._has_succeeded |= is_success
         if self.run.envs.elements and reward <= GIVE_UP_REWARD:
             return  # on a page, that is for doing no harm, and shows no progress
@@ -105,7 +102,8 @@ class RunStats:
             self.lengths.append(traj.length)
             self.at_limit += traj.truncated and traj.length == self.run.envs.max_steps
             self.capped.append(traj.cap_truncated)
-            self._record_result(traj.task, traj.reward, traj.is_success)
+            if traj.source != "human":  # the rates are the policy's
+                self._record_result(traj.task, traj.reward, traj.is_success)
 
     def record_startup(self, coordinator: Coordinator) -> None:
         """Counts started slots and workers, until the trainer's first report."""
@@ -147,7 +145,7 @@ class RunStats:
 
     def success_rates(self) -> dict[str, float]:
         """Returns the fraction of each task's recent rollouts that succeeded."""
-        return {t: sum(r) / len(r) for t, r in self.rewards.items() if r}
+        return {t: fmean(s for _, s in xs) for t, xs in self._results.items() if xs}
 
     def hint(self) -> str:
         """Returns a hint on why the run is not learning; empty if there is none."""
@@ -233,7 +231,8 @@ class RunStats:
         values |= {f"rl/success/{task}": rate for task, rate in success.items()}
         if success:
             values["rl/success"] = fmean(success.values())
-            values["rl/reward"] = fmean(map(fmean, self._returns.values()))
+            rewards = [fmean(r for r, _ in self._results[task]) for task in success]
+            values["rl/reward"] = fmean(rewards)
         return values
 
 
@@ -371,7 +370,7 @@ def format_dropped(dropped: Mapping[tuple[str, str], int]) -> str:
 
 
 def progress_summary(coordinator: Coordinator, stats: RunStats) -> dict[str, Any]:
-    """Returns the phases, tasks, loss and hint as JSON for the dashboard."""
+    """Returns the phases, tasks and hint as JSON for the dashboard."""
     success = task_success_rates(coordinator, stats)
     return {
         "phases": [
@@ -387,7 +386,6 @@ def progress_summary(coordinator: Coordinator, stats: RunStats) -> dict[str, Any
             }
             for task in stats.run.envs.tasks
         ],
-        "loss": stats.loss,
         "note": stats.hint() or _describe_monitoring(coordinator, stats),
     }
 
@@ -403,7 +401,10 @@ def format_status(coordinator: Coordinator, stats: RunStats) -> str:
     counts_steps = phase.name == LEARNING and stats.run.max_env_steps
     unit = " environment steps" if counts_steps else ""
     episodes = count_episodes(coordinator, stats)
-    return f"{format_phase(phase, unit)}; success: {success}; {episodes} episodes"
+    status = f"{format_phase(phase, unit)}; success: {success}; {episodes} episodes"
+    if coordinator.paused:
+        status += f"; paused: {', '.join(sorted(coordinator.paused))}"
+    return status
 
 
 def build_table(rows: Sequence[tuple[str, str]]) -> Any:
@@ -442,6 +443,8 @@ def table_rows(
         cells[1:3] = [("expert success", format_success(stats.expert))]
     if phase.name == CLONING and stats.loss is not None:
         cells.insert(2, ("loss", f"{stats.loss:.3f} nats per action"))
+    if coordinator.paused:
+        cells.append(("paused", ", ".join(sorted(coordinator.paused))))
     if dropped := coordinator.store_writer.dropped:
         cells.append(("dropped", format_dropped(dropped)))
     hint = stats.hint()

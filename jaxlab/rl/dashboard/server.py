@@ -2,229 +2,176 @@
 
     jaxlab train gui_pix --dashboard-port 0     # prints the address
 
-The user can pause tasks and take over an environment. Manual actions pass through the
-policy's action tokens, and a success joins the experience pool with source `human`.
+The user can pause tasks, and take over an environment on the page of `jaxlab record`.
+A success then joins the experience pool with source `human`.
 
-The server runs on its own thread with its own store connection, and never touches the
-coordinator. `Dashboard.tick`, in the main loop, takes snapshots and applies commands.
+The server runs on its own thread with its own store connection, and changes nothing.
+`Dashboard.tick`, in the main loop, takes snapshots and runs the requests' calls.
 """
 
+import asyncio
 import contextlib
-import functools
 import queue
 import secrets
 import time
-from collections.abc import Iterator
-from typing import Any, NamedTuple
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
-import numpy as np
-
-from jaxlab.rl.config import Envs, RLRun
-from jaxlab.rl.dashboard.manual import encode_manual_action, parse_manual_action
+from jaxlab.errors import UserError
 from jaxlab.rl.dashboard.metrics import RunStats, progress_summary
-from jaxlab.rl.dashboard.routes import DashboardApp
+from jaxlab.rl.dashboard.stored import StoredEpisodes
+from jaxlab.rl.dashboard.take_over import TakeOver
 from jaxlab.rl.env_cluster.factory import make_env
-from jaxlab.rl.envs.action_conversion import to_display_action, unpack_action
-from jaxlab.rl.envs.api import ARGUMENTS, KEYS, MAX_FIELDS
-from jaxlab.rl.evaluation.render import action_points, describe_action
-from jaxlab.rl.messages import Screenshot
-from jaxlab.rl.runtime.coordinator import Coordinator
+from jaxlab.rl.envs.action_conversion import unpack_action
+from jaxlab.rl.envs.elements import extract_instruction
+from jaxlab.rl.recording import routes
+from jaxlab.rl.recording.encoding import Encoder
+from jaxlab.rl.runtime.coordinator import Coordinator, Frame
 from jaxlab.system import web
+from jaxlab.training.signals import Stopped
 
+if TYPE_CHECKING:
+    from starlette.requests import Request
+    from starlette.responses import Response
+
+STATIC = Path(__file__).with_name("static")
 SNAPSHOT_INTERVAL_S = 0.1
-IDLE_TIMEOUT_S = 120.0
-"""A manually controlled environment is released after this long without an action."""
-
-
-class SlotSnapshot(NamedTuple):
-    """A snapshot of one environment slot."""
-
-    task: str
-    seed: int
-    text: str
-    """the instruction, or the serialized page"""
-    t: int
-    """actions so far"""
-    action: str
-    """description of the latest action; empty while it is pending"""
-    image: Screenshot | None
-    """uint8 [height, width, 3]"""
-    taken: bool
-    """whether the user controls it"""
-    asking: bool
-    """whether it is waiting for the user's action"""
-    rollout: int
-    """rollout id; negative for monitoring rollouts"""
-    places: tuple[tuple[float, float], ...] = ()
-    """coordinates of the latest action, normalized to [0, 1]"""
-    rejection: str = ""
-    """the reason why the user's action for this step was not taken, if so"""
-
-
-class Snapshot(NamedTuple):
-    """An immutable snapshot of everything that the dashboard displays."""
-
-    slots: dict[str, SlotSnapshot]
-    tasks: list[dict[str, Any]]
-    stats: dict[str, float]
-    actions: dict[str, Any]
-    """the action space: kinds with their arguments, keys and words"""
-    progress: dict[str, Any] = {}
-    """see `metrics.progress_summary`"""
 
 
 class Dashboard:
-    """The state that the main loop and the web server share."""
+    """The request handlers, and the state that they share with the main loop."""
 
-    def __init__(self, run: RLRun, token: str, port: int) -> None:
-        self.run = run
-        self.token = token
-        self.port = port
-        self.commands: queue.SimpleQueue[dict[str, Any]] = queue.SimpleQueue()
-        self.snapshot = Snapshot({}, [], {}, {})
-        self.space, self._vocabulary = _probe_env(run.envs)
-        self._last_snapshot = 0.0
-        self._last_action: dict[str, float] = {}
-        self._rejections: dict[str, tuple[int, int, str]] = {}
-        """The rollout, step and reason of each slot's latest rejected action."""
+    def __init__(self, coordinator: Coordinator, stats: RunStats, port: int) -> None:
+        self.coordinator = coordinator
+        self.stats = stats
+        self.token = secrets.token_urlsafe(24)
+        self.address = web.format_url(port, self.token)
+        self.ending = ""
+        """finished, stopped or failed; empty until the run has ended"""
+        with contextlib.closing(make_env(coordinator.run.envs)) as env:
+            self.encoder = Encoder(coordinator.run, env)
+        self._take_overs: dict[str, TakeOver] = {}
+        self._calls = queue.SimpleQueue[tuple[Future[Any], Callable[[], Any]]]()
+        self.take_snapshot()
 
-    @property
-    def address(self) -> str:
-        """The URL, including the access token."""
-        return web.format_url(self.port, self.token)
-
-    @property
-    def vocabulary(self) -> tuple[str, ...]:
-        """The words that can be typed."""
-        return self._vocabulary
-
-    def tick(self, coordinator: Coordinator, stats: RunStats | None = None) -> None:
-        """Applies the queued commands and refreshes the snapshot."""
-        while True:
+    def tick(self) -> None:
+        """Runs the queued calls and refreshes the snapshot."""
+        for take_over in self._take_overs.values():
+            take_over.update()
+        while not self._calls.empty():
+            future, function = self._calls.get()
             try:
-                command = self.commands.get_nowait()
-            except queue.Empty:
-                break
-            self._apply(coordinator, command)
-        now = time.monotonic()
-        for slot, last_action in list(self._last_action.items()):
-            if now - last_action > IDLE_TIMEOUT_S:
-                self._apply(coordinator, {"do": "release", "slot": slot})
-        if now - self._last_snapshot >= SNAPSHOT_INTERVAL_S:
-            self._last_snapshot = now
-            progress = {} if stats is None else progress_summary(coordinator, stats)
-            self.snapshot = self._take_snapshot(coordinator)._replace(progress=progress)
+                future.set_result(function())
+            except Exception as error:  # must not end the run
+                future.set_exception(error)
+        if time.monotonic() - self._last_snapshot >= SNAPSHOT_INTERVAL_S:
+            self.take_snapshot()
 
-    def _apply(self, coordinator: Coordinator, command: dict[str, Any]) -> None:
-        kind = command["do"]
-        slot = command.get("slot", "")
-        if kind == "pause":
-            coordinator.pause(command["task"], command["paused"])
-        elif kind == "take" and slot in coordinator.slots:
-            coordinator.take_over(slot)
-            self._last_action[slot] = time.monotonic()
-        elif kind == "release":
-            coordinator.release(slot)
-            self._last_action.pop(slot, None)
-        elif kind == "act" and slot in self._last_action:
-            self._last_action[slot] = time.monotonic()
-            self._act(coordinator, command)
-
-    def _act(self, coordinator: Coordinator, command: dict[str, Any]) -> None:
-        slot = coordinator.slots.get(command["slot"])
-        if slot is None or slot.frame is None or slot.frame.t != command["t"]:
-            return  # the screen has changed since
-        action = command["action"]
-        observation = {"text": slot.frame.text, "image": np.asarray(slot.frame.image)}
-        words = self.vocabulary
-        try:
-            if "text" in command:
-                fields = {"kind": "type", "element": action.element}
-                fields["text"] = command["text"]
-                action = parse_manual_action(fields, slot.frame.text, words)
-            tokens = encode_manual_action(
-                self.policy, action, observation, words, self.run.envs
-            )
-        except ValueError as error:  # must not end the run
-            coordinator.log_lines.append(f"ignored a dashboard action: {error}")
-            self._rejections[command["slot"]] = (
-                command["rollout"],
-                slot.frame.t,
-                str(error),
-            )
-            return
-        action = self.policy.action(tokens)
-        coordinator.act(
-            command["slot"], command["rollout"], command["t"], tokens, action
-        )
-
-    @functools.cached_property
-    def policy(self) -> Any:
-        """The policy, used to encode and decode actions."""
-        return self.run.policy.build(self.space)
-
-    def _take_snapshot(self, coordinator: Coordinator) -> Snapshot:
-        slots = {}
-        words = self.vocabulary
-        for name, slot in sorted(coordinator.slots.items()):
-            request = slot.request
-            frame = slot.frame
-            if frame is None:
-                continue
-            action = None
-            if frame.action is not None:
-                decoded = unpack_action(frame.action)
-                # Only the size matters, so the screenshot stays compressed.
-                blank = np.broadcast_to(np.uint8(0), frame.image.shape)
-                action = to_display_action(decoded, frame.text, blank, words)
-            rollout = -1 if request is None else request.rollout
-            rejected = self._rejections.get(name, (-1, -1, ""))
-            slots[name] = SlotSnapshot(
-                "" if request is None else request.task,
-                -1 if request is None else request.seed,
-                frame.text,
-                frame.t,
-                "" if action is None else describe_action(action, frame.text, words),
-                frame.image,
-                name in coordinator.manual_slots,
-                coordinator.manual_slots.get(name) is not None,
-                rollout,
-                () if action is None else action_points(action, frame.text),
-                rejected[2] if rejected[:2] == (rollout, frame.t) else "",
-            )
-        tasks = [
-            {"task": task, "paused": task in coordinator.paused}
-            for task in self.run.envs.tasks
-        ]
-        values = {f"env_{k}": v for k, v in coordinator.slot_seconds().items()}
-        values |= {"version": coordinator.version}
-        return Snapshot(slots, tasks, values, self._action_space)
-
-    @functools.cached_property
-    def _action_space(self) -> dict[str, Any]:
-        return {
-            "kinds": {kind.name: list(names) for kind, names in ARGUMENTS.items()},
-            "keys": list(KEYS),
-            "fields": MAX_FIELDS,
-            "words": list(self.vocabulary),
+    def take_snapshot(self) -> None:
+        """Copies what the page shows, for the server's thread."""
+        coordinator = self.coordinator
+        slots = sorted(coordinator.slots.items())
+        self._frames = {name: x.frame for name, x in slots if x.frame is not None}
+        self._snapshot = progress_summary(coordinator, self.stats) | {
+            "slots": {x: self._describe_slot(x, f) for x, f in self._frames.items()},
+            "slot_seconds": coordinator.slot_seconds(),
+            "version": coordinator.version,
         }
+        self._last_snapshot = time.monotonic()
+
+    def _describe_slot(self, name: str, frame: Frame) -> dict[str, Any]:
+        step = {"description": "", "points": ()}
+        if frame.action is not None:
+            action = unpack_action(frame.action)
+            step = self.encoder.describe_output(action, frame.text, frame.image.shape)
+        is_idle = self.coordinator.slots[name].request is None
+        return step | {
+            "task": "idle" if is_idle else frame.request.task,
+            "frame": f"{frame.request.rollout}.{frame.t}",
+            "text": extract_instruction(frame.text),
+            "taken": name in self.coordinator.manual_slots,
+        }
+
+    def build_app(self) -> Any:
+        """Builds the Starlette application."""
+        from starlette.routing import Route
+
+        files = web.static_endpoint(STATIC)
+        own = [
+            Route("/", files),
+            Route("/static/{name}", files),
+            Route("/events", self._events),
+            Route("/frame/{slot:path}", self._frame),
+            Route("/pause", self._pause, methods=["POST"]),
+        ]
+        stored = StoredEpisodes(self.coordinator.run, self.encoder).build_routes()
+        control = routes.build_routes(self._call_take_over, "/control")
+        return routes.create_app(own + stored + control, self.token)
+
+    async def _call(self, function: Callable[[], Any]) -> Any:
+        """Returns a function's result, once the main loop has called it."""
+        future = Future[Any]()
+        self._calls.put((future, function))
+        while not future.done():
+            if self.coordinator.stopping:  # the loop has ended
+                raise UserError("The run has ended.")
+            await asyncio.sleep(0.01)
+        return future.result()
+
+    async def _call_take_over(
+        self, request: "Request", function: Callable[[routes.Player], Any]
+    ) -> Any:
+        slot = request.query_params.get("slot", "")
+        return await self._call(lambda: function(self._find_take_over(slot)))
+
+    def _find_take_over(self, slot: str) -> TakeOver:
+        if slot not in self._take_overs:
+            if slot not in self.coordinator.slots:
+                raise UserError(f"This run has no environment {slot!r}.")
+            self._take_overs[slot] = TakeOver(slot, self.coordinator, self.encoder)
+        return self._take_overs[slot]
+
+    async def _events(self, request: "Request") -> "Response":
+        def get_state(first: bool) -> dict[str, Any]:
+            status = self.ending or ("saving" if self.coordinator.stopping else "live")
+            return self._snapshot | {"status": status}
+
+        return web.stream_events(request, get_state, 0.2)
+
+    async def _frame(self, request: "Request") -> "Response":
+        frame = self._frames.get(request.path_params["slot"])
+        if frame is None:
+            raise UserError("this environment has no screen")
+        return await routes.respond_with_png(frame.image, frame.text)
+
+    async def _pause(self, request: "Request") -> "Response":
+        command = await routes.read_command(request)
+        task = command.get("task")
+        paused = command.get("paused")
+        if task not in self.coordinator.run.envs.tasks or not isinstance(paused, bool):
+            raise UserError("give a task of this run, and paused as true or false")
+        await self._call(lambda: self.coordinator.pause(str(task), paused))
+        return routes.respond({})
 
 
 @contextlib.contextmanager
-def serve(run: RLRun) -> Iterator[Dashboard]:
+def serve(coordinator: Coordinator, stats: RunStats) -> Iterator[Dashboard]:
     """Serves the dashboard on `run.dashboard_port`; the main loop calls its `tick`.
 
     Raises ConfigError if the port is in use, or the extra `web` is not installed.
     """
-    listener = web.listen(run.dashboard_port or 0)
-    dashboard = Dashboard(run, secrets.token_urlsafe(24), listener.getsockname()[1])
-    with web.serve_in_thread(DashboardApp(dashboard).build(), listener):
-        yield dashboard
-
-
-def _probe_env(envs: Envs) -> tuple[Any, tuple[str, ...]]:
-    """Returns the observation space and typing vocabulary (numbers if it has none)."""
-    with contextlib.closing(make_env(envs)) as env:
-        vocab_size = int(env.action_space["token"].n)
-        words = getattr(env.unwrapped, "vocabulary", map(str, range(vocab_size)))
-        return env.observation_space, tuple(words)
+    listener = web.listen(coordinator.run.dashboard_port or 0)
+    dashboard = Dashboard(coordinator, stats, listener.getsockname()[1])
+    with web.serve_in_thread(dashboard.build_app(), listener):
+        ending = "failed"
+        try:
+            yield dashboard
+            ending = "finished"
+        except Stopped, KeyboardInterrupt:
+            ending = "stopped"
+            raise
+        finally:
+            dashboard.take_snapshot()
+            dashboard.ending = ending

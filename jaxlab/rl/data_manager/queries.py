@@ -9,6 +9,8 @@ from jaxlab.rl.data_manager.schema import (
 )
 
 DROP_REASONS = ("stale", "equal_rewards", "crashed", "group_too_small")
+BY_POLICY = "trajectory.v_min >= 0"
+"""Whether the policy took all actions of a trajectory; a user's have version -1."""
 
 
 def latest_version(database: Database) -> ModelVersion | None:
@@ -24,7 +26,8 @@ def task_stats(database: Database, task: str, window: int = 64) -> TaskStats:
     """Returns a task's recent rewards and the length of its longest success."""
     rows = database.query(
         f"SELECT CASE WHEN {IS_SUCCESS} THEN 1.0 ELSE reward END, cap_truncated"
-        " FROM trajectory WHERE task = ? ORDER BY rollout DESC LIMIT ?",
+        f" FROM trajectory WHERE task = ? AND {BY_POLICY}"
+        " ORDER BY rollout DESC LIMIT ?",
         *(task, window),
     )[::-1]
     longest = database.query("SELECT longest FROM task WHERE task = ?", task)
@@ -68,7 +71,7 @@ def recent_results(
 ) -> list[tuple[float, bool]]:
     """Returns (reward, is success) for a task's latest rollouts, oldest first."""
     rows = database.query(
-        f"SELECT reward, {IS_SUCCESS} FROM trajectory WHERE task = ?"
+        f"SELECT reward, {IS_SUCCESS} FROM trajectory WHERE task = ? AND {BY_POLICY}"
         " ORDER BY rollout DESC LIMIT ?",
         *(task, window),
     )
@@ -81,7 +84,7 @@ def success_history(database: Database, task: str) -> list[tuple[int, float]]:
         f"SELECT checkpoint.step, AVG(CASE WHEN {IS_SUCCESS} THEN 1.0 ELSE 0.0 END)"
         " FROM trajectory JOIN grouping ON grouping.id = trajectory.grouping"
         " JOIN checkpoint ON checkpoint.version = grouping.version"
-        " WHERE trajectory.task = ? AND grouping.state <> 'OPEN'"
+        f" WHERE trajectory.task = ? AND grouping.state <> 'OPEN' AND {BY_POLICY}"
         " GROUP BY grouping.id, checkpoint.step ORDER BY grouping.id",
         task,
     )

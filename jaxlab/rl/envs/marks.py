@@ -1,6 +1,7 @@
 """Draws a page's elements, as in Set-of-Mark prompting (arXiv 2310.11441)."""
 
 import contextlib
+from collections import Counter
 from typing import Any
 
 import numpy as np
@@ -50,16 +51,38 @@ def to_display_image(image: np.ndarray, text: str) -> np.ndarray:
     height, width = page.size
     scale = max(_MIN_WIDTH // width, 1)
     canvas = Image.new("RGB", (scale * width, scale * height), "white")
-    visible = _list_visible(page)
+    visible = [e for e in _list_visible(page) if e.role != "key"]  # it covers a field
     labels = [e.value or e.name or e.hint for e in visible]
     draw = ImageDraw.Draw(canvas)
-    font = load_font(12 + 2 * scale, "".join(labels))
+    font = load_font(12 + 2 * scale, "".join(labels + [e.context for e in visible]))
     for element, label in zip(visible, labels, strict=True):
         left, top, right, bottom = box = _scale_box(element, canvas.size)
         draw.rectangle(box, "#90caf9" if "checked" in element.state else "#eeeeee")
         x = right if element.role in ("checkbox", "radio") else left
         draw.text((x + 4, (top + bottom) / 2), label[:30], "black", font, "lm")
+    for (x, y), anchor, row in _place_rows(visible, canvas.size):
+        draw.text((x, y), row, "#555555", font, anchor)
     return draw_marks(np.array(canvas), page)
+
+
+def _place_rows(
+    elements: list[Element], size: tuple[int, int]
+) -> list[tuple[tuple[int, int], str, str]]:
+    """Returns the position, anchor and text of the rows that tell look-alikes apart."""
+    counts = Counter((e.role, e.name) for e in elements)
+    boxes = [_scale_box(e, size) for e in elements]
+    rows = {}
+    for element, (_, top, _, bottom) in zip(elements, boxes, strict=True):
+        if counts[element.role, element.name] == 1:
+            continue
+        y = (top + bottom) // 2
+        line = [box for box in boxes if box[1] <= y <= box[3]]
+        left = min(box[0] for box in line) - 24  # the id is drawn there
+        right = max(box[2] for box in line) + 8
+        # The text goes on the side with more room, once for all elements of a line.
+        place = ((left, y), "rm") if left > size[0] - right else ((right, y), "lm")
+        rows.setdefault(tuple(line[0]), (*place, " ".join(element.context.split())))
+    return list(rows.values())
 
 
 def _list_visible(page: Page) -> list[Element]:

@@ -43,7 +43,7 @@ class Recording(NamedTuple):
     word_ids: list[list[int]]
     """The environment's own ids of the instruction's words, for each of `texts`."""
     actions: list[dict[str, Any]]
-    """As in `dashboard.manual.serialize_manual_action`."""
+    """As in `recording.manual.serialize_manual_action`."""
 
     @property
     def name(self) -> str:

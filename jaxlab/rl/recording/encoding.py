@@ -1,4 +1,4 @@
-"""Encodes recordings for a run's policy, without running the environment."""
+"""Encodes a user's actions and recordings for a run's policy."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -6,15 +6,24 @@ from typing import Any
 import gymnasium
 import numpy as np
 
+from jaxlab.errors import ConfigError
 from jaxlab.rl.config import RLRun
-from jaxlab.rl.dashboard.manual import encode_manual_action, parse_manual_action
-from jaxlab.rl.data_manager.trajectory import Step, Trajectory, stack_steps
+from jaxlab.rl.data_manager.trajectory import Trajectory, stack_steps
+from jaxlab.rl.env_cluster.episode import demonstrate_step
+from jaxlab.rl.envs.action_conversion import to_display_action
 from jaxlab.rl.envs.api import Action, copy_observation
-from jaxlab.rl.envs.elements import decode_page
-from jaxlab.rl.envs.gestures import ElementAction
+from jaxlab.rl.envs.base import action_to_gesture
+from jaxlab.rl.envs.elements import Page, decode_page
+from jaxlab.rl.envs.gestures import ElementAction, Gesture
 from jaxlab.rl.envs.marks import BLANK_SHAPE, draw_marks
 from jaxlab.rl.envs.wrappers.tokenize import pad_instruction
 from jaxlab.rl.recording.archive import Recording
+from jaxlab.rl.recording.manual import (
+    describe_step,
+    encode_element_action,
+    parse_manual_action,
+    serialize_manual_action,
+)
 
 _ENDINGS = ("finish", "decline", "done")
 
@@ -37,12 +46,43 @@ class Encoder:
         self.vocabulary = tuple(getattr(env.unwrapped, "vocabulary", numbers))
 
     def encode_action(
-        self, action: Action | ElementAction, observation: Mapping[str, Any]
+        self, fields: Mapping[str, Any], observation: Mapping[str, Any]
+    ) -> tuple[np.ndarray, dict[str, Any]]:
+        """Returns the tokens of a user's action, and its JSON as it is recorded."""
+        text = observation["text"]
+        action = parse_manual_action(fields, text, self.vocabulary)
+        try:
+            if isinstance(action, ElementAction):
+                page = decode_page(text) or Page(text)
+                tokens = encode_element_action(self.policy, action, page, self.envs)
+            else:
+                tokens = self._encode_pixel_action(action, text, observation["image"])
+        except ConfigError as error:
+            raise ValueError(str(error)) from error
+        return tokens, serialize_manual_action(action, text, self.vocabulary)
+
+    def _encode_pixel_action(
+        self, action: Action, text: str, image: np.ndarray
     ) -> np.ndarray:
-        """Returns the tokens of an action."""
-        return encode_manual_action(
-            self.policy, action, observation, self.vocabulary, self.envs
-        )
+        """Returns an action's tokens, which round its coordinates to the grid."""
+        output = action
+        if self.policy.gestures:
+            height, width, _ = image.shape
+            output = action_to_gesture(action, text, width, height, self.vocabulary)
+        tokens = self.policy.tokens(output)
+        decoded = self.describe_output(self.policy.action(tokens), text, image.shape)
+        wanted = describe_step(action, text, self.vocabulary)["description"]
+        if decoded["description"] != wanted:
+            raise ValueError(f"the policy has no action for: {wanted}")
+        return tokens
+
+    def describe_output(
+        self, output: Action | Gesture, text: str, shape: tuple[int, ...]
+    ) -> dict[str, Any]:
+        """Returns `describe_step` of a policy's action on an image of this shape."""
+        blank = np.broadcast_to(np.uint8(0), shape)
+        action = to_display_action(output, text, blank, self.vocabulary)
+        return describe_step(action, text, self.vocabulary)
 
     def encode_episode(
         self, recording: Recording, images: Sequence[np.ndarray]
@@ -62,15 +102,10 @@ class Encoder:
         for index, fields in enumerate(actions):
             seen = self._encode_observation(recording, index, images[index])
             try:
-                action = parse_manual_action(fields, seen["text"], self.vocabulary)
-                tokens = self.encode_action(action, seen)
+                tokens, _ = self.encode_action(fields, seen)
             except ValueError as error:
                 raise ValueError(f"action {index + 1}: {error}") from error
-            unknown = np.full(len(tokens), np.nan, np.float32)
-            step = Step(seen["image"], tokens, unknown, unknown, version=-1)
-            steps.append(
-                step._replace(instruction=seen["instruction"], text=seen["text"])
-            )
+            steps.append(demonstrate_step(seen, tokens))
         return stack_steps(
             steps,
             id=-1,

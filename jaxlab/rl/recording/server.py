@@ -3,32 +3,27 @@
 import asyncio
 import contextlib
 import dataclasses
-import json
 import secrets
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.rl.config import RLRun
-from jaxlab.rl.dashboard.routes import read_command, respond_with_png
 from jaxlab.rl.env_cluster.factory import make_env
-from jaxlab.rl.recording import views
+from jaxlab.rl.recording import routes, views
 from jaxlab.rl.recording.archive import Archive, find_folder
 from jaxlab.rl.recording.encoding import Encoder
-from jaxlab.rl.recording.session import Session
+from jaxlab.rl.recording.session import Attempt, Session
 from jaxlab.system import web
 
 if TYPE_CHECKING:
     from starlette.requests import Request
 
-STATIC = Path(__file__).with_name("static")
-
 
 class Recorder:
-    """The request handlers of a session, which runs on the thread of `executor`."""
+    """The `Player` of a session, which runs on the thread of `executor`."""
 
     def __init__(self, session: Session, executor: Executor, port: int) -> None:
         self.session = session
@@ -36,62 +31,49 @@ class Recorder:
         self.address = web.format_url(port, self.token)
         self.has_quit = threading.Event()
         self._executor = executor
-        self._revision = 0
-        """Counts the changes of the screen, so that a late click is not applied."""
+
+    @property
+    def attempt(self) -> Attempt | None:
+        """The episode that the page shows, if any."""
+        return self.session.attempt
 
     def build_app(self) -> Any:
         """Builds the Starlette application."""
         from starlette.routing import Route
 
-        files = web.static_endpoint(STATIC)
-        routes = [
-            Route("/", files),
-            Route("/static/{name}", files),
-            Route("/state", self._state),
-            Route("/screen", self._screen),
-            Route("/command", self._command, methods=["POST"]),
+        reviews = [
             Route("/recording/{name}", self._recording),
             Route("/recording/{name}/{step:int}", self._screenshot),
         ]
-        return web.create_app(routes, self.token)
+        return routes.create_app(routes.build_routes(self._call) + reviews, self.token)
 
-    async def _call(self, function: Callable[..., Any], *arguments: Any) -> Any:
-        return await asyncio.wrap_future(self._executor.submit(function, *arguments))
+    async def _call(
+        self, request: "Request", function: Callable[[routes.Player], Any]
+    ) -> Any:
+        return await asyncio.wrap_future(self._executor.submit(function, self))
 
-    def _describe(self) -> dict[str, Any]:
-        return views.describe_session(self.session) | {"revision": self._revision}
+    def describe(self) -> dict[str, Any]:
+        """Returns everything that the page shows, except for the images."""
+        session = self.session
+        session.check_deletion()
+        return {
+            "folder": str(session.archive.folder),
+            "episodes": session.episodes,
+            "counts": list(session.count_successes().items()),
+            "recordings": views.list_recordings(session.archive),
+            "problem": views.describe_problem(session.attempt, session.encoder),
+        }
 
-    async def _state(self, request: "Request") -> Any:
-        return _respond(await self._call(self._describe))
-
-    async def _screen(self, request: "Request") -> Any:
-        attempt = self.session.attempt
-        if attempt is None or not attempt.observations:
-            return _respond({"error": "there is no screen"}, 404)
-        latest = attempt.observations[-1]
-        return await respond_with_png(latest["image"], latest["text"])
-
-    async def _command(self, request: "Request") -> Any:
-        try:
-            command = await read_command(request)
-            return _respond(await self._call(self._apply, command))
-        except (UserError, ValueError) as error:
-            state = await self._call(self._describe)
-            return _respond(state | {"error": str(error)}, 400)
-
-    def _apply(self, command: Any) -> dict[str, Any]:
+    def apply(self, command: Mapping[str, Any]) -> None:
+        """Follows a command, or raises ValueError with a message for the user."""
         session = self.session
         match command:
             case {"do": "quit"}:
                 self.has_quit.set()
-                return self._describe()
             case {"do": "delete", "name": str(name)}:
                 session.archive.delete(name)
-                if session.attempt is not None:
-                    return self._describe()
-                session.start_next()
-            case {"revision": int(revision)} if revision != self._revision:
-                raise ValueError("the page had changed meanwhile; please try again")
+                if session.attempt is None:
+                    session.start_next()
             case {"do": "act", "action": dict(action)}:
                 session.act(action)
             case {"do": "next", "task": str(task)}:
@@ -107,35 +89,19 @@ class Recorder:
                     "a command needs do: act (with an action), next, skip, restart, "
                     "delete (with a name) or quit"
                 )
-        self._revision += 1
-        return self._describe()
 
-    async def _recording(self, request: "Request") -> Any:
-        name = request.path_params["name"]
-        try:
-            recording = await asyncio.to_thread(self.session.archive.read, name)
-        except UserError as error:
-            return _respond({"error": str(error)}, 404)
+    def _recording(self, request: "Request") -> Any:
+        recording = self.session.archive.read(request.path_params["name"])
         steps = views.describe_steps(recording.texts, recording.actions)
-        return _respond({"instruction": recording.instruction, "steps": steps})
+        return routes.respond({"instruction": recording.instruction, "steps": steps})
 
     async def _screenshot(self, request: "Request") -> Any:
         archive = self.session.archive
         name = request.path_params["name"]
         step = request.path_params["step"]
-        try:
-            image = await asyncio.to_thread(archive.read_image, name, step)
-            recording = await asyncio.to_thread(archive.read, name)
-        except UserError as error:
-            return _respond({"error": str(error)}, 404)
-        return await respond_with_png(image, recording.texts[step])
-
-
-def _respond(body: dict[str, Any], status: int = 200) -> Any:
-    from starlette.responses import Response
-
-    # Escaped, because a page may truncate a text in the middle of a surrogate pair.
-    return Response(json.dumps(body), status, media_type="application/json")
+        image = await asyncio.to_thread(archive.read_image, name, step)
+        recording = await asyncio.to_thread(archive.read, name)
+        return await routes.respond_with_png(image, recording.texts[step])
 
 
 @contextlib.contextmanager

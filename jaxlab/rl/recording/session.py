@@ -1,6 +1,7 @@
 """A user's recording session: the current problem, and what remains to be recorded."""
 
 import itertools
+import secrets
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -11,9 +12,8 @@ import numpy as np
 
 from jaxlab.errors import UserError
 from jaxlab.rl.config import RLRun
-from jaxlab.rl.dashboard.manual import parse_manual_action, serialize_manual_action
-from jaxlab.rl.envs.action_conversion import to_env_action
-from jaxlab.rl.envs.api import PAD, copy_observation, is_flagged_success, score_episode
+from jaxlab.rl.data_manager.trajectory import Trajectory
+from jaxlab.rl.env_cluster.episode import ActiveEpisode
 from jaxlab.rl.envs.elements import decode_page, hash_problem
 from jaxlab.rl.recording.archive import Archive, Recording
 from jaxlab.rl.recording.encoding import Encoder
@@ -29,13 +29,28 @@ class Attempt:
 
     task: str
     seed: int
+    max_steps: int
+    first_step: int = 0
+    """The number of actions that the policy took before the user."""
     observations: list[dict[str, Any]] = field(default_factory=list)
     actions: list[dict[str, Any]] = field(default_factory=list)
-    total_reward: float = 0.0
     outcome: str = ""
-    """solved, failed or crashed; empty while it runs"""
+    """solved, failed, crashed or deleted; empty while it runs"""
     message: str = ""
     """The outcome, in words."""
+    saved_as: str = ""
+    """The name of its recording, if it has one."""
+    id: str = field(default_factory=lambda: secrets.token_hex(8))
+
+    @property
+    def revision(self) -> str:
+        """A text that changes with the screen, so that a late click is not applied."""
+        return f"{self.id}.{len(self.observations)}.{len(self.actions)}.{self.outcome}"
+
+    @property
+    def awaits_action(self) -> bool:
+        """Whether it is the user's turn."""
+        return not self.outcome and len(self.observations) > len(self.actions)
 
 
 class Session:
@@ -107,6 +122,13 @@ class Session:
             return hash_problem(text, np.zeros(0))
         return hash_problem(text, self.archive.read_image(recording.name, 0))
 
+    def check_deletion(self) -> None:
+        """Revokes the current outcome if its recording was deleted, by anyone."""
+        attempt = self.attempt
+        if attempt and attempt.saved_as not in ("", *self.archive.list_names()):
+            attempt.outcome = "deleted"
+            attempt.message = f"The recording {attempt.saved_as} was deleted."
+
     def skip(self) -> None:
         """Drops the current problem for another one of its task."""
         self.start_next(self._require_attempt().task)
@@ -124,12 +146,10 @@ class Session:
         return self.attempt
 
     def _start(self, task: str, seed: int) -> Attempt:
-        attempt = self.attempt = Attempt(task, seed)
+        attempt = self.attempt = Attempt(task, seed, self.run.envs.max_steps)
         try:
-            observation, _ = self.encoder.raw_env.reset(
-                seed=seed, options={"task": task}
-            )
-            attempt.observations.append(copy_observation(observation))
+            self._episode = ActiveEpisode(self.encoder.raw_env, task, seed)
+            attempt.observations.append(self._episode.observation)
         except Exception as error:  # the user's own code may raise anything
             _report_crash(attempt, error)
         return attempt
@@ -139,32 +159,26 @@ class Session:
         attempt = self._require_attempt()
         if attempt.outcome:
             raise ValueError("this episode is over; restart it or go to the next one")
-        env = self.encoder.raw_env
-        vocabulary = self.encoder.vocabulary
-        text = attempt.observations[-1]["text"]
-        action = parse_manual_action(fields, text, vocabulary)
-        tokens = self.encoder.encode_action(action, attempt.observations[-1])
-        # What is executed is the policy's form of it, such as a click on its grid.
-        executed = to_env_action(env, self.encoder.policy.action(tokens), text)
+        episode = self._episode
+        tokens, fields = self.encoder.encode_action(fields, episode.observation)
         try:
-            observation, reward, terminated, truncated, info = env.step(executed)
-            attempt.observations.append(copy_observation(observation))
-            attempt.actions.append(serialize_manual_action(action, text, vocabulary))
-            attempt.total_reward += float(reward)
-            has_ended = bool(terminated or truncated)
-            if not has_ended and len(attempt.actions) < self.run.envs.max_steps:
+            # What is executed is the policy's form of it, such as a click on its grid.
+            episode.step(self.encoder.policy.action(tokens), tokens)
+            attempt.observations.append(episode.observation)
+            attempt.actions.append(fields)
+            if not episode.has_ended and len(attempt.actions) < attempt.max_steps:
                 return
-            reward, info = score_episode(env, attempt.total_reward, info, has_ended)
+            result = episode.finish()
         except Exception as error:
             _report_crash(attempt, error)
             return
-        success = reward >= 1 or is_flagged_success(reward, info)
-        self._save(attempt, reward, success, at_limit=not terminated)
+        self._save(attempt, result)
 
-    def _save(
-        self, attempt: Attempt, reward: float, success: bool, at_limit: bool
-    ) -> None:
+    def _save(self, attempt: Attempt, result: Trajectory) -> None:
+        reward = result.reward
+        success = result.is_success
         observations = attempt.observations
+        padded = [x["instruction"] for x in observations]
         recording = Recording(
             env=self.run.envs.id,
             task=attempt.task,
@@ -173,7 +187,7 @@ class Session:
             success=success,
             screenshots="plain",
             texts=[x["text"] for x in observations],
-            word_ids=[_strip_padding(x["instruction"].tolist()) for x in observations],
+            word_ids=[np.trim_zeros(ids, "b").tolist() for ids in padded],
             actions=attempt.actions,
         )
         try:
@@ -189,7 +203,7 @@ class Session:
                 "This problem is infeasible, so it will not be cloned; press Decline "
                 "before anything has changed."
             )
-        elif at_limit:
+        elif result.truncated:
             verdict = (
                 f"The episode reached its limit of {len(attempt.actions)} actions, so "
                 "it will not be cloned; raise envs.max_steps if the task needs more."
@@ -198,6 +212,7 @@ class Session:
             partial = f" (reward {reward:.2f})" if reward else ""
             verdict = f"The success check failed{partial}, so it will not be cloned."
         attempt.outcome = "solved" if success else "failed"
+        attempt.saved_as = recording.name
         attempt.message = f"{verdict} Saved as {recording.name}."
         self.log(attempt.message)
 
@@ -211,9 +226,3 @@ def _generate_seeds(run_seed: int, task: str) -> Iterator[int]:
 def _report_crash(attempt: Attempt, error: Exception) -> None:
     attempt.outcome = "crashed"
     attempt.message = f"The environment raised {type(error).__name__}: {error}"
-
-
-def _strip_padding(word_ids: list[int]) -> list[int]:
-    while word_ids and word_ids[-1] == PAD:
-        word_ids.pop()
-    return word_ids

@@ -8,7 +8,6 @@ import numpy as np
 
 from jaxlab.errors import UserError
 from jaxlab.rl.config import RLRun
-from jaxlab.rl.dashboard.manual import serialize_manual_action
 from jaxlab.rl.data_manager import demonstrations, queries
 from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.data_manager.trajectory import Trajectory
@@ -18,6 +17,7 @@ from jaxlab.rl.envs.api import Action
 from jaxlab.rl.envs.gestures import ElementAction
 from jaxlab.rl.recording.archive import Archive, Recording, find_folder
 from jaxlab.rl.recording.encoding import Encoder
+from jaxlab.rl.recording.manual import serialize_manual_action
 from jaxlab.system import logs
 
 logger = logs.get_logger(__name__)

@@ -4,12 +4,13 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from jaxlab.rl.dashboard.manual import parse_manual_action
 from jaxlab.rl.envs import elements
 from jaxlab.rl.envs.api import ARGUMENTS, KEYS, MAX_FIELDS, extract_fields
-from jaxlab.rl.evaluation.render import action_points, describe_action
+from jaxlab.rl.envs.marks import BLANK_SHAPE
 from jaxlab.rl.recording.archive import Archive
-from jaxlab.rl.recording.session import Session
+from jaxlab.rl.recording.encoding import Encoder
+from jaxlab.rl.recording.manual import describe_step, parse_manual_action
+from jaxlab.rl.recording.session import Attempt
 
 
 def describe_steps(
@@ -22,12 +23,9 @@ def describe_steps(
         words = ("", "", str(fields.get("text", "")))
         try:
             action = parse_manual_action(fields, text, words)
-            description = describe_action(action, text, words)
-            points = action_points(action, text)
+            steps.append(describe_step(action, text, words))
         except ValueError as error:
-            description = f"invalid: {error}"
-            points = ()
-        steps.append({"description": description, "points": points})
+            steps.append({"description": f"invalid: {error}", "points": ()})
     return steps
 
 
@@ -48,35 +46,37 @@ def list_recordings(archive: Archive) -> list[dict[str, Any]]:
     return rows
 
 
-def describe_session(session: Session) -> dict[str, Any]:
-    """Returns everything that the recording page shows, except for the images."""
-    state = {
-        "folder": str(session.archive.folder),
-        "episodes": session.episodes,
-        "max_steps": session.run.envs.max_steps,
-        "can_decline": bool(session.run.envs.decline),
-        "counts": list(session.count_successes().items()),
-        "recordings": list_recordings(session.archive),
-        "problem": None,
-    }
-    if (attempt := session.attempt) is None:
-        return state
+def describe_problem(
+    attempt: Attempt | None, encoder: Encoder
+) -> dict[str, Any] | None:
+    """Returns an episode so far, and the actions that its current step offers."""
+    if attempt is None:
+        return None
     texts = [observation["text"] for observation in attempt.observations]
     problem = {
         "task": attempt.task,
         "seed": attempt.seed,
+        "max_steps": attempt.max_steps,
+        "first_step": attempt.first_step,
+        "is_waiting": not attempt.outcome and not attempt.awaits_action,
+        "can_decline": bool(encoder.envs.decline),
         "outcome": attempt.outcome,
         "message": attempt.message,
         "steps": describe_steps(texts, attempt.actions),
-        "has_screen": bool(texts),
+        "has_screen": bool(texts) and _has_picture(attempt.observations[-1]),
         "instruction": elements.extract_instruction(texts[-1]) if texts else "",
     }
     if not attempt.outcome:
         if page := elements.decode_page(texts[-1]):
             problem["page"] = _describe_page(page)
         else:
-            problem["pixels"] = _describe_pixel_actions(texts[-1], session)
-    return state | {"problem": problem}
+            problem["pixels"] = _describe_pixel_actions(texts[-1], encoder)
+    return problem
+
+
+def _has_picture(observation: Mapping[str, Any]) -> bool:
+    has_screenshot = observation["image"].shape != BLANK_SHAPE
+    return has_screenshot or elements.decode_page(observation["text"]) is not None
 
 
 def _describe_page(page: elements.Page) -> dict[str, Any]:
@@ -108,10 +108,10 @@ def _describe_page(page: elements.Page) -> dict[str, Any]:
     }
 
 
-def _describe_pixel_actions(text: str, session: Session) -> dict[str, Any]:
+def _describe_pixel_actions(text: str, encoder: Encoder) -> dict[str, Any]:
     return {
         "mouse": [k.name.lower() for k, names in ARGUMENTS.items() if "xy" in names],
         "keys": KEYS,
         "fields": extract_fields(text)[:MAX_FIELDS],
-        "words": [word for word in session.encoder.vocabulary[2:] if word.strip()],
+        "words": [word for word in encoder.vocabulary[2:] if word.strip()],
     }

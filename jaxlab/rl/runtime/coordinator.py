@@ -8,6 +8,7 @@ Large screenshots pass through compressed, and other threads read large trajecto
 
 import math
 import time
+from collections import Counter
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field
@@ -38,6 +39,8 @@ _READER_THREADS = 4
 class Frame(NamedTuple):
     """An environment's latest observation."""
 
+    request: RolloutRequest
+    """The rollout that it belongs to; the slot may already have the next one."""
     image: messages.Screenshot
     """uint8 [height, width, 3]"""
     text: str
@@ -70,9 +73,9 @@ class _Submission(NamedTuple):
 class Counters:
     """Sums of per-process counters since the run started, across restarts."""
 
-    retired: dict[str, float] = field(default_factory=dict)
+    retired: Counter[str] = field(default_factory=Counter)
     """Totals of the processes that have exited."""
-    live: dict[str, dict[str, float]] = field(default_factory=dict)
+    live: dict[str, dict[str, Any]] = field(default_factory=dict)
     """Totals of each live process, by name."""
 
     def update(self, name: str, totals: dict[str, float]) -> None:
@@ -81,16 +84,14 @@ class Counters:
 
     def retire(self, name: str) -> None:
         """Keeps the totals of a process that has exited."""
-        for key, value in self.live.pop(name, {}).items():
-            self.retired[key] = self.retired.get(key, 0.0) + value
+        self.retired.update(self.live.pop(name, {}))
 
     def total(self) -> dict[str, float]:
         """Returns the sums over live and exited processes."""
-        total = dict(self.retired)
+        total = self.retired.copy()
         for totals in self.live.values():
-            for key, value in totals.items():
-                total[key] = total.get(key, 0.0) + value
-        return total
+            total.update(totals)
+        return dict(total)
 
 
 class Coordinator:
@@ -107,6 +108,9 @@ class Coordinator:
         self.workers = Counters()
         self.manual_slots: dict[str, tuple[bytes, protocol.Act] | None] = {}
         """Slots that the user has taken over, each with its pending action request."""
+        self.watched: dict[int, Trajectory | str | None] = {}
+        """The rollouts that the user plays. Once one has ended, it maps to its stored
+        trajectory, or to the error by which it was lost."""
         self.paused: set[str] = set()
         self.queue: list[RolloutRequest] = []
         self.version = -1
@@ -203,8 +207,13 @@ class Coordinator:
 
     def _on_act(self, peer: bytes, body: protocol.Act) -> None:
         slot = self._slot(peer, body["slot"])
-        slot.frame = Frame(body["image"], body["text"], body["t"], None)
-        if body["slot"] in self.manual_slots:
+        request = slot.request
+        is_current = request is not None and request.rollout == body["rollout"]
+        if request is not None and is_current:
+            slot.frame = Frame(request, body["image"], body["text"], body["t"], None)
+        # A monitoring rollout measures the policy, so the user takes no part in it.
+        is_playable = is_current and not is_monitoring_rollout(body["rollout"])
+        if is_playable and body["slot"] in self.manual_slots:
             self.manual_slots[body["slot"]] = peer, body
         else:
             self._route_request(peer, body)
@@ -286,6 +295,8 @@ class Coordinator:
 
     def _mark_lost(self, request: RolloutRequest, error: str) -> None:
         self.router.cancel(request.rollout)
+        if request.rollout in self.watched:
+            self.watched[request.rollout] = error
         if is_monitoring_rollout(request.rollout):
             self.monitoring.record_result(request.rollout)
         else:
@@ -297,11 +308,10 @@ class Coordinator:
         return slot
 
     def _assign_rollouts(self) -> None:
-        free = [s for s in self.slots.values() if s.waiting and s.request is None]
-        for slot, request in zip(free, list(self.queue), strict=False):
+        free = [x for x in self.slots.items() if x[1].waiting and x[1].request is None]
+        for (name, slot), request in zip(free, list(self.queue), strict=False):
             self.queue.remove(request)
             slot.request = request
-            name = next(n for n, s in self.slots.items() if s is slot)
             if not is_monitoring_rollout(request.rollout):
                 self.store_writer.inbox.put(("begun", (request.rollout, name)))
             self._send_rollout(slot)
@@ -337,9 +347,8 @@ class Coordinator:
     def _on_acted(self, peer: bytes, body: protocol.Acted) -> None:
         self.num_actions += 1
         for slot in self.slots.values():
-            request = slot.request
             frame = slot.frame
-            if request is not None and request.rollout == body["rollout"] and frame:
+            if frame is not None and frame.request.rollout == body["rollout"]:
                 slot.frame = frame._replace(action=body["action"])
         self._send(self.router.complete(body["name"], body))
         self._record_message(body["name"], peer, "sampling")
@@ -405,21 +414,13 @@ class Coordinator:
         if pending is not None:
             self._route_request(*pending)
 
-    def act(
-        self,
-        slot: str,
-        rollout: int,
-        t: int,
-        tokens: np.ndarray,
-        action: Action | Gesture,
-    ) -> None:
-        """Sends the user's action, if the slot is waiting for step `t` of `rollout`.
+    def act(self, slot: str, tokens: np.ndarray, action: Action | Gesture) -> None:
+        """Answers a slot's pending request with the user's action.
 
         `tokens` is the policy's int32 encoding of `action`.
         """
-        pending = self.manual_slots.get(slot)
-        if pending is None or (pending[1]["rollout"], pending[1]["t"]) != (rollout, t):
-            return
+        pending = self.manual_slots[slot]
+        assert pending is not None
         self.manual_slots[slot] = None
         peer, body = pending
         # As in a demonstration, NaN gives the step an importance weight of 1.
@@ -427,7 +428,7 @@ class Coordinator:
         response: protocol.Acted = {
             "name": "",
             "rollout": body["rollout"],
-            "t": t,
+            "t": body["t"],
             "tokens": tokens,
             "logp": unknown,
             "entropy": unknown,
@@ -455,12 +456,21 @@ class Coordinator:
                 self._first_group = math.inf
                 self._send(self.router.publish(item))
             elif kind == "paused":
+                if item and item != self.paused:
+                    self.log_lines.append(
+                        f"paused tasks: {', '.join(sorted(item))}; they start no "
+                        "rollouts until you resume them in the dashboard"
+                    )
                 self.paused = item
+            elif kind == "line":
+                self.log_lines.append(item)
             elif kind == "stored":
                 peer, trajectory, new = item
                 self.channel.send(
                     "stored", protocol.Stored(rollout=trajectory.id), peer
                 )
+                if trajectory.id in self.watched:
+                    self.watched[trajectory.id] = trajectory
                 if new:
                     self.stored.append(trajectory)
 
@@ -512,7 +522,8 @@ class Coordinator:
             self.hosts.retire(name)
             for slot in [s for s in self.slots if s.startswith(name + "/")]:
                 request = self.slots.pop(slot).request
-                self.manual_slots.pop(slot, None)
+                if slot in self.manual_slots:  # the user keeps its successor
+                    self.manual_slots[slot] = None
                 if request is not None:
                     self._mark_lost(request, f"{name} ended")
             self._held = {k: v for k, v in self._held.items() if k in self.slots}

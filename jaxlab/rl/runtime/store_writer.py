@@ -56,7 +56,7 @@ class StoreWriter:
         # Rollouts that a previous coordinator started and no spool has submitted.
         store.requeue()
         self.outbox.put(("tickets", (scheduler.version, store.queued())))
-        self.outbox.put(("paused", queries.paused_tasks(store.database)))
+        self._restore_pauses(store)
         last_plan = 0.0
         last_prune = time.monotonic()
         while True:
@@ -85,6 +85,18 @@ class StoreWriter:
                     self.demand = (slots, running, queued + len(requests))
                     self.outbox.put(("tickets", (scheduler.version, requests)))
 
+    def _restore_pauses(self, store: Store) -> None:
+        """Keeps the stored pauses only if there is a dashboard that can lift them."""
+        paused = queries.paused_tasks(store.database)
+        if self.run.dashboard_port is not None:
+            self.outbox.put(("paused", paused))
+        elif paused:
+            for task in paused:
+                store.pause(task, False)
+            names = ", ".join(sorted(paused))
+            line = f"resuming the paused tasks {names}, as this run has no dashboard"
+            self.outbox.put(("line", line))
+
     def _recount(self, store: Store) -> None:
         """Recounts, and schedules the next count so that they take 1 % of the time."""
         start = time.monotonic()
@@ -107,9 +119,7 @@ class StoreWriter:
     ) -> None:
         """Writes the blobs in parallel, then all rows in one transaction."""
         blobs = [item for kind, item in items if kind == "done"]
-        paths = (
-            list(pool.map(lambda b: store.write(b[1], b[2].id), blobs)) if blobs else []
-        )
+        paths = list(pool.map(lambda b: store.write(b[1], b[2].id), blobs))
         for reply in store.database.retry(
             lambda: self._write_rows(store, items, paths)
         ):

@@ -5,7 +5,6 @@ import string
 import pytest
 
 from jaxlab.rl.config import Envs
-from jaxlab.rl.dashboard.manual import parse_manual_action, serialize_manual_action
 from jaxlab.rl.envs import Action, Kind
 from jaxlab.rl.envs.elements import encode_page, list_actions
 from jaxlab.rl.envs.web.chromium import find_browser
@@ -13,6 +12,7 @@ from jaxlab.rl.envs.web.solutions import follow_step
 from jaxlab.rl.evaluation import env_check
 from jaxlab.rl.policies.element import table
 from jaxlab.rl.policies.vlm import element_format, name_format
+from jaxlab.rl.recording.manual import parse_manual_action, serialize_manual_action
 from tests.rl.support.requirements import needs_browser
 from tests.rl.support.web_site import open_app, show, solve
 

@@ -13,7 +13,7 @@ import pytest
 from jaxlab.rl.envs.pix.env import next_action, start_episode, step_episode
 from jaxlab.rl.recording.archive import Archive
 from jaxlab.training import metrics
-from tests.rl.support.browser import open_browser
+from tests.rl.support.browser import BrowserPage, open_browser
 from tests.rl.support.requirements import selenium_skip_reason
 
 pytestmark = [
@@ -72,30 +72,6 @@ def browser():
         yield driver
 
 
-class RecordingPage:
-    """The page in the browser, and the address that the command has printed."""
-
-    def __init__(self, driver, address):
-        self.driver = driver
-        self.address = address
-        driver.get(address)
-        self.wait("state !== null")
-
-    def wait(self, condition="true"):
-        from selenium.webdriver.support.wait import WebDriverWait
-
-        wait = WebDriverWait(self.driver, TIMEOUT_S, 0.05)
-        script = f"return typeof isBusy == 'boolean' && !isBusy && {condition}"
-        wait.until(lambda driver: driver.execute_script(script))
-
-    def find(self, selector):
-        return self.driver.find_element("css selector", selector)
-
-    def click(self, selector):
-        self.find(selector).click()
-        self.wait()
-
-
 @contextlib.contextmanager
 def record(browser, folder, *arguments):
     """Runs the command until the block ends, and then presses Quit."""
@@ -104,7 +80,8 @@ def record(browser, folder, *arguments):
         command, cwd=folder, stdout=subprocess.PIPE, text=True
     ) as job:
         try:
-            page = RecordingPage(browser, job.stdout.readline().split()[1])
+            page = BrowserPage(browser, job.stdout.readline().split()[1])
+            page.wait("state !== null")
             yield page
             page.find("#quit").click()
             assert job.wait(TIMEOUT_S) == 0
@@ -124,13 +101,26 @@ def order(page):
 
     name = page.find("#instruction").text.split('"')[1]
     page.click(".box[title*='Name']")
-    page.driver.switch_to.active_element.send_keys(name + "\n")
+    page.driver.switch_to.active_element.send_keys(name + " \n")  # as if copied
     page.wait()
+    assert not page.find("#error").text
     Select(page.find("#elements select")).select_by_visible_text("large")
     page.click("#elements button[aria-label^='select']")
     page.click(".box[title*='Order']")
     page.click("#finish")
     assert "The success check passed" in page.find("#message").text
+
+
+def double_click_finish(page):
+    """Fails a problem; the second click arrives once Restart is under the pointer."""
+    point = page.locate("#finish")
+    page.click_at(*point)
+    assert page.wait(f"document.elementFromPoint{point}.id") == "restart"
+    page.click_at(*point, count=2)
+    held = {"type": "keyDown", "key": "Enter", "text": "\r", "autoRepeat": True}
+    page.driver.execute_cdp_cmd("Input.dispatchKeyEvent", held)
+    page.wait()
+    assert "The success check failed" in page.find("#message").text
 
 
 @pytest.fixture(scope="module")
@@ -148,8 +138,7 @@ def shop(browser, tmp_path_factory):
         page.find("#text").send_keys("Bob\n")
         page.wait()
         assert "not a part of the instruction" in page.find("#error").text
-        page.click("#finish")
-        assert "The success check failed" in page.find("#message").text
+        double_click_finish(page)
         page.click("#next")
         skipped = page.find("#task").text
         page.click("#skip")
@@ -182,8 +171,15 @@ def shop(browser, tmp_path_factory):
         browser.switch_to.alert.accept()
         page.wait("state.recordings.length == 2")
         order(page)  # a new problem replaces the deleted one
-        problems = [x["message"] for x in browser.get_log("browser")]
-        assert not [x for x in problems if "Security" in x or "Uncaught" in x]
+        latest = page.find("#message").text.split()[-1].rstrip(".")
+        page.find(f"[aria-label='Delete {latest}']").click()
+        browser.switch_to.alert.accept()
+        page.wait("state.recordings.length == 2")
+        assert page.find("#message").text == f"The recording {latest} was deleted."
+        page.click("#restart")
+        order(page)
+        assert latest in archive.list_names()
+        page.assert_no_script_errors()
     assert not (folder / "run").exists()
     return folder
 
@@ -206,20 +202,15 @@ def test_recorded_web_episodes_are_cloned(shop):
 
 
 def test_pixel_episodes_are_recorded_by_clicking(browser, tmp_path):
-    from selenium.webdriver.common.action_chains import ActionChains
-
     text = "from jaxlab.rl.config import *\ndef config(): return RLRun()"
     (tmp_path / "pix.py").write_text(text)
     with record(browser, tmp_path, "pix.py") as page:
         seed = int(re.findall(r"\d+", page.find("#task").text)[0])
         episode = start_episode("click", seed)
+        page.click_at(*page.locate("#screen"), count=2)
+        assert page.find("#steps").text == ""
         while not episode.outcome:
             action = next_action(episode)
-            screen = page.find("#screen")
-            x = (action.xy[0] - 0.5) * screen.size["width"]
-            y = (action.xy[1] - 0.5) * screen.size["height"]
-            pointer = ActionChains(browser).move_to_element_with_offset(screen, x, y)
-            pointer.click().perform()
-            page.wait()
+            page.click_at(*page.locate("#screen", *action.xy))
             step_episode(episode, action)
         assert f"passed. Saved as click-{seed}" in page.find("#message").text

@@ -14,7 +14,6 @@ from jaxlab.commands import record
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.rl import launch
 from jaxlab.rl.config import Cloning, ElementPolicy, Envs, RLRun, resolve_defaults
-from jaxlab.rl.dashboard.manual import serialize_manual_action
 from jaxlab.rl.data_manager import demonstrations, pool
 from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.env_cluster.factory import make_env
@@ -25,6 +24,7 @@ from jaxlab.rl.envs.pix.env import PixEnv
 from jaxlab.rl.recording import transfer
 from jaxlab.rl.recording.archive import Archive, Recording, find_folder
 from jaxlab.rl.recording.encoding import Encoder
+from jaxlab.rl.recording.manual import serialize_manual_action
 from jaxlab.rl.recording.session import Session
 from jaxlab.rl.seeds import FIRST_EVAL_SEED
 from jaxlab.rl.training import behavior_cloning

@@ -3,6 +3,7 @@
 Only the policy (a worker that clicks at random) and the trainer are fakes.
 """
 
+import contextlib
 import threading
 from pathlib import Path
 from types import SimpleNamespace
@@ -402,6 +403,25 @@ def test_late_starting_process_receives_stop(stage):
         stage.until(poll)
     assert received == ["stop"]
     assert all(slot.request is None for slot in stage.coordinator.slots.values())
+
+
+@pytest.mark.parametrize("port", [None, 0])
+def test_pause_outlasts_a_restart_only_with_a_dashboard(tmp_path, port):
+    tasks = {"click", "color"}
+    with Store(tmp_path) as store:
+        for task in tasks:
+            store.pause(task)
+    keys = messages.new_keys()
+    with messages.listen(keys) as channel:
+        stage = Harness(tmp_path, channel, keys, dashboard_port=port)
+        with contextlib.closing(stage):
+            coordinator = stage.coordinator
+            stage.until(lambda: coordinator.log_lines)
+            assert "click, color" in coordinator.log_lines[0]
+            if port is None:
+                stage.until(lambda: coordinator.router.waiting)  # a rollout has begun
+            paused = queries.paused_tasks(stage.store.database)
+            assert paused == coordinator.paused == (set() if port is None else tasks)
 
 
 def test_counters_survive_process_restarts():

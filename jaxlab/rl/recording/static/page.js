@@ -1,11 +1,13 @@
 'use strict';
-// Lets the user solve problems, and review the recordings.
-// Text from environments is always set as text content, never as markup.
-const $ = (id) => document.getElementById(id);
-const make = (tag, textContent, rest) => Object.assign(document.createElement(tag), { textContent }, rest);
+// Lets the user solve problems: to record them, or in an environment of a run.
 const spell = (kind) => kind.replace('_', ' ');
-const percent = (fraction) => `${100 * fraction}%`;
 const MOUSE_KINDS = ['click', 'hover', 'double_click'];
+const POLL_INTERVAL_MS = 200;
+// The environment that the user has taken over; null in `jaxlab record`.
+const slot = new URLSearchParams(location.search).get('slot');
+const NO_CONNECTION = slot ? 'There is no connection to the run; it may have ended.'
+  : 'There is no connection to jaxlab record. Run it again, and open the address that it prints.';
+const urlOf = (path, query) => `${path}?${new URLSearchParams({ ...(slot && { slot }), ...query })}`;
 let state = null;
 let isBusy = false;
 
@@ -18,19 +20,33 @@ async function send(command) {
   if (isBusy) return false;
   document.body.ariaBusy = isBusy = true;
   try {
-    const body = command && JSON.stringify({ ...command, revision: state.revision });
-    const response = await (command ? fetch('command', { method: 'POST', body }) : fetch('state'));
-    const previous = state;
-    state = await response.json();
-    await render(state.revision !== previous?.revision);
-    $('error').textContent = state.error ?? '';
+    const body = command && JSON.stringify({ ...command, revision: state?.revision });
+    const response = await (command ? fetch(urlOf('command'), { method: 'POST', body }) : fetch(urlOf('state')));
+    const reply = await response.json();
+    if ('revision' in reply) {
+      const previous = state;
+      state = reply;
+      await render(state.revision !== previous?.revision);
+    }
+    $('error').textContent = reply.error ?? '';
     return response.ok;
   } catch {
-    $('error').textContent = 'There is no connection to jaxlab record. Run it again, and open the address that it prints.';
+    $('error').textContent = NO_CONNECTION;
     return false;
   } finally {
     document.body.ariaBusy = isBusy = false;
   }
+}
+
+// A run's environment also changes without a command. These requests keep it taken over.
+async function poll() {
+  const reply = await fetch(urlOf('state')).then((response) => response.json(), () => ({ error: NO_CONNECTION }));
+  const isLost = !('revision' in reply);
+  const hasChanged = reply.revision !== state?.revision || reply.is_active !== state?.is_active;
+  if (isLost) $('error').textContent = reply.error;
+  else if (hasChanged) await send();
+  $('problem').inert = isLost || Boolean(state?.problem?.is_waiting);
+  setTimeout(poll, POLL_INTERVAL_MS);
 }
 
 const act = (action) => send({ do: 'act', action });
@@ -38,22 +54,25 @@ const act = (action) => send({ do: 'act', action });
 async function render(hasNewScreen) {
   const { problem } = state;
   // The screenshot comes first, so that no box is drawn on an outdated one.
-  if (hasNewScreen && problem?.has_screen) await showImage($('screen'), `screen?${state.revision}`);
-  renderTasks();
-  renderRecordings();
-  $('complete').hidden = Boolean(problem);
+  if (hasNewScreen && problem?.has_screen) await showImage($('screen'), urlOf('screen', { revision: state.revision }));
+  if (slot) renderControl();
+  else renderArchive();
   $('problem').hidden = !problem;
   if (problem && hasNewScreen) renderProblem(problem);
 }
 
-function showImage(image, source) {
-  return new Promise((resolve) => {
-    image.onload = image.onerror = () => {
-      image.classList.toggle('small', image.naturalWidth < 420);
-      resolve();
-    };
-    image.src = source;
-  });
+function renderControl() {
+  $('notice').hidden = Boolean(state.problem);
+  $('take').hidden = state.is_active;
+  $('notice-text').textContent = state.is_active
+    ? 'Waiting for this environment to start a problem.' : 'The policy controls this environment.';
+}
+
+function renderArchive() {
+  renderTasks();
+  renderRecordings();
+  $('archive').hidden = false;
+  $('complete').hidden = Boolean(state.problem);
 }
 
 function renderTasks() {
@@ -67,16 +86,20 @@ function renderTasks() {
 
 function renderProblem(problem) {
   const { page, pixels, outcome, steps } = problem;
+  $('problem').inert = problem.is_waiting;
   $('task').textContent = `${problem.task}, seed ${problem.seed}`;
   $('instruction').textContent = problem.instruction;
   $('message').textContent = problem.message;
   $('message').className = outcome;
-  $('finish').hidden = $('skip').hidden = $('controls').hidden = Boolean(outcome);
-  $('decline').hidden = !page || !state.can_decline;
-  $('restart').hidden = outcome === 'solved';
+  $('finish').hidden = $('controls').hidden = Boolean(outcome);
+  $('decline').hidden = !page || !problem.can_decline;
+  // A run's scheduler chooses its problems.
+  $('skip').hidden = Boolean(slot || outcome);
+  $('restart').hidden = Boolean(slot) || outcome === 'solved';
   $('next').hidden = !outcome;
   $('screen').hidden = !problem.has_screen;
-  $('steps-title').textContent = `Actions so far: ${steps.length} of at most ${state.max_steps}`;
+  $('steps-title').textContent = `Actions so far: ${problem.first_step + steps.length} of at most ${problem.max_steps}`;
+  $('steps').start = problem.first_step + 1;
   $('steps').replaceChildren(...steps.map((step) => make('li', step.description)));
   $('problem').classList.toggle('by-pixels', Boolean(pixels));
   $('listing').hidden = $('field-label').hidden = !page;
@@ -85,7 +108,7 @@ function renderProblem(problem) {
   $('boxes').replaceChildren();
   if (page) renderPage(page);
   if (pixels) renderPixelControls(pixels);
-  if (outcome) $(outcome === 'solved' ? 'next' : 'restart').focus();
+  if (outcome) $($('restart').hidden ? 'next' : 'restart').focus();
 }
 
 function setOptions(id, entries) {
@@ -128,7 +151,8 @@ function makeListItem(element) {
 
 function makeBox(element) {
   const [left, top, right, bottom] = element.box;
-  const box = make('span', '', { className: 'box', id: `box-${element.id}`, title: element.label });
+  const box = make('span', '', { className: 'box', id: `box-${element.id}` });
+  box.title = [element.label, element.context].filter(Boolean).join('\n');
   Object.assign(box.style, {
     left: percent(left), top: percent(top), width: percent(right - left), height: percent(bottom - top),
   });
@@ -157,8 +181,10 @@ function chooseOption(element) {
 }
 
 function typeText() {
-  const text = $('text').value;
   const { page, pixels } = state.problem;
+  const entered = $('text').value;
+  // Spaces that come with a copied text are dropped, unless the instruction quotes them.
+  const text = (page?.values ?? pixels.fields).includes(entered) ? entered : entered.trim().replace(/\s+/g, ' ');
   if (page) act({ kind: 'type', element: Number($('field').value), text });
   else if (pixels.fields.includes(text)) act({ kind: 'type_field', field: pixels.fields.indexOf(text) });
   else act({ kind: 'type', text });
@@ -191,15 +217,16 @@ function locate(event) {
   return [(event.clientX - box.left) / box.width, (event.clientY - box.top) / box.height];
 }
 
-$('screen').onpointerdown = (event) => { dragStart = locate(event); };
-$('screen').onpointerup = (event) => {
-  if (dragStart && state.problem.pixels) act({ kind: $('mouse').value, xy: dragStart, to: locate(event) });
+$('screen').onmousedown = (event) => { dragStart = locate(event); };
+$('screen').onmouseup = (event) => {
+  if (!dragStart) return;
+  if (state.problem.pixels) act({ kind: $('mouse').value, xy: dragStart, to: locate(event) });
   else if (state.problem.page) $('error').textContent = 'The agent has no element there. It can act only on the outlined ones.';
   dragStart = null;
 };
 
 // -------------------------------------------------------------------------- recordings
-let review = null;
+let goToStep = null;
 
 function renderRecordings() {
   $('folder').textContent = `Recordings in ${state.folder}`;
@@ -218,34 +245,31 @@ async function openReview(name) {
   const recording = await (await fetch(path)).json();
   $('error').textContent = recording.error ?? '';
   if (recording.error) return;
-  review = { path, steps: [...recording.steps, { description: '(the end)', points: [] }] };
   $('review-title').textContent = `${name}: ${recording.instruction}`;
-  $('review-steps').replaceChildren(...review.steps.map((step, index) => (
-    make('li', step.description, { onclick: () => showStep(index) }))));
-  showStep(0);
+  goToStep = showEpisode(path, recording, $('review-screen'), $('review-steps'));
   $('review').showModal();
 }
 
-function showStep(index) {
-  if (!review.steps[index]) return;
-  review.index = index;
-  showImage($('review-image'), `${review.path}/${index}`);
-  [...$('review-steps').children].forEach((item, i) => { item.ariaCurrent = i === index ? 'step' : null; });
-  $('review-marks').replaceChildren(...review.steps[index].points.map(([x, y]) => {
-    const ring = make('span', '', { className: 'mark' });
-    Object.assign(ring.style, { left: percent(x), top: percent(y) });
-    return ring;
-  }));
-}
-
-$('review-back').onclick = () => showStep(review.index - 1);
-$('review-forward').onclick = () => showStep(review.index + 1);
+$('review-back').onclick = () => goToStep(Number($('review-steps').dataset.step) - 1);
+$('review-forward').onclick = () => goToStep(Number($('review-steps').dataset.step) + 1);
 $('review-close').onclick = () => $('review').close();
 
 $('finish').onclick = () => act({ kind: state.problem.page ? 'finish' : 'done' });
 $('decline').onclick = () => act({ kind: 'decline' });
-for (const name of ['restart', 'skip', 'next']) $(name).onclick = () => send({ do: name });
+for (const name of ['restart', 'skip', 'next', 'take']) $(name).onclick = () => send({ do: name });
 $('quit').onclick = async () => {
-  if (await send({ do: 'quit' })) document.body.replaceChildren(make('p', `The recordings are in ${state.folder}. You can close this page.`));
+  if (slot) {
+    // This must also work during another request, and after the run has ended.
+    await fetch(urlOf('command'), { method: 'POST', body: '{"do": "quit"}' }).catch(() => {});
+    location.assign('..');
+  } else if (await send({ do: 'quit' })) {
+    document.body.replaceChildren(make('p', `The recordings are in ${state.folder}. You can close this page.`));
+  }
 };
-send();
+if (slot) {
+  document.title = $('title').textContent = `Take over ${slot}`;
+  $('quit').textContent = 'Release control';
+  poll();
+} else {
+  send();
+}

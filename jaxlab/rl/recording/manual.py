@@ -9,15 +9,13 @@ from typing import Any
 
 import numpy as np
 
-from jaxlab.errors import ConfigError
 from jaxlab.rl.config import Envs
 from jaxlab.rl.envs import elements
-from jaxlab.rl.envs.action_conversion import to_display_action
+from jaxlab.rl.envs.action_conversion import DisplayAction
 from jaxlab.rl.envs.api import ARGUMENTS, KEYS, Action, Kind, parse_action
-from jaxlab.rl.envs.base import action_to_gesture
 from jaxlab.rl.envs.elements import Page
 from jaxlab.rl.envs.gestures import ElementAction
-from jaxlab.rl.evaluation.render import describe_action
+from jaxlab.rl.evaluation.render import action_points, describe_action
 from jaxlab.rl.policies.api import Policy
 from jaxlab.rl.policies.element.actions import list_candidates, list_targets
 from jaxlab.rl.policies.element.words import split_instruction
@@ -107,43 +105,18 @@ def serialize_manual_action(
     return fields | {name: getattr(action, name) for name in ARGUMENTS[action.kind]}
 
 
-def encode_manual_action(
-    policy: Policy,
-    action: Action | ElementAction,
-    observation: Mapping[str, Any],
-    vocabulary: Sequence[str],
-    envs: Envs,
-) -> np.ndarray:
-    """Returns the policy's action tokens for an action that the user has taken.
-
-    Coordinates are rounded to the policy's grid. Raises ValueError if the policy has no
-    tokens for the action.
-    """
-    text = observation["text"]
-    image = observation["image"]
-    try:
-        if isinstance(action, ElementAction):
-            page = elements.decode_page(text) or Page(text)
-            return _encode_element_action(policy, action, page, envs)
-        output = action
-        if policy.gestures:
-            height, width, _ = image.shape
-            output = action_to_gesture(action, text, width, height, vocabulary)
-        tokens = policy.tokens(output)
-    except ConfigError as error:
-        raise ValueError(str(error)) from error
-    decoded = to_display_action(policy.action(tokens), text, image, vocabulary)
-    wanted = describe_action(action, text, vocabulary)
-    if describe_action(decoded, text, vocabulary) != wanted:
-        raise ValueError(f"the policy has no action for: {wanted}")
-    return tokens
+def describe_step(
+    action: DisplayAction, text: str, vocabulary: Sequence[str]
+) -> dict[str, Any]:
+    """Returns an action's `description`, and its `points` on the screenshot."""
+    description = describe_action(action, text, vocabulary)
+    return {"description": description, "points": action_points(action, text)}
 
 
-def _encode_element_action(
+def encode_element_action(
     policy: Policy, action: ElementAction, page: Page, envs: Envs
 ) -> np.ndarray:
-    if not elements.is_valid(page, action):
-        raise ValueError(f"this page has no action {action}")
+    """Returns the policy's tokens for an action by element."""
     if action == elements.DECLINE and not envs.decline:
         raise ValueError("the policy cannot decline; set envs.decline in a new run")
     effect = _extract_effect(page, action)
