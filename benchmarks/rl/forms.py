@@ -3,21 +3,20 @@
     python -m benchmarks.rl.forms > rl_forms.json
 
 Every arm clones four demonstrations of each long form (see `support/form_env.py`), and
-then trains through the asynchronous system. The arms have three settings:
+then trains a linear head for each page through the asynchronous system:
 
-- A linear head for each page, on the three longest forms:
-  - gradient: replay and the policy gradient;
+- On the three longest forms:
+  - gradient: the whole objective, with replay and an entropy bonus on the groups;
   - replay: replay alone, with the best of 16 settings;
-  - shuffled: `gradient` with each group's rewards shuffled, as a control.
-- The same policy on all forms, where a mistake leads to a dead end, without replay:
-  - curation, and no_curation;
-  - no_rollouts, no_length, no_pool, no_entropy and no_importance each omit one part.
-- A network that all pages share, on the three longest forms: shared_gradient,
-  and shared_replay with an entropy bonus.
+  - shuffled: `gradient` with each group's rewards shuffled, as a control;
+  - no_rollouts, no_length, no_pool, no_entropy and no_importance: `gradient` without
+    one part of curation.
+- On all forms, where a mistake leads to a dead end, without replay: curation, and
+  no_curation.
 
-The first two settings were searched for, on seeds below 10, as ones in which the method
-helps. Success is greedy, on problems whose seeds training never draws. Differences are
-paired by seed, with 95 % t intervals.
+Both settings were searched for, on seeds below 10, as ones in which the method helps.
+Success is greedy, on problems whose seeds training never draws. Differences are paired
+by seed, with 95 % t intervals.
 
 Finished runs are kept in `--out`, so the same command resumes, and one with more seeds
 or arms runs only what is missing.
@@ -68,8 +67,7 @@ COMPARISONS = [
     ("gradient", "replay"),
     ("gradient", "shuffled"),
     ("curation", "no_curation"),
-    ("shared_gradient", "shared_replay"),
-    *(("curation", f"no_{part}") for part in PARTS),
+    *(("gradient", f"no_{part}") for part in PARTS),
 ]
 ARMS = tuple(dict.fromkeys(arm for pair in COMPARISONS for arm in pair))
 
@@ -80,7 +78,7 @@ class Options:
 
     out: str = "runs/forms"
     """folder for runs and results; the same command resumes from it"""
-    seeds: tuple[int, ...] = (11, 12, 13, 14, 15)
+    seeds: tuple[int, ...] = tuple(range(11, 21))
     """training seeds, fixed beforehand"""
     arms: tuple[str, ...] = ARMS
     """the arms to run"""
@@ -119,44 +117,37 @@ def make_base_run(tasks: tuple[str, ...], dead_ends: bool) -> RLRun:
 
 
 def make_replay_arms() -> dict[str, RLRun]:
-    """Returns the arms that compare the policy gradient with replay."""
+    """Returns the arms of the whole objective, and of it without one part."""
     base = make_base_run(("form8", "form10", "form12"), dead_ends=False)
     gradient = replace(
         base,
         max_env_steps=12_000,
-        curation=Curation(n_max=4, max_rejected=8),
-        objective=Objective(beta=0.0, passes=3, replay=64),
-        optimizer=make_adam(0.02),
+        curation=Curation(n_max=4, max_rejected=8, own_seeds=True),
+        objective=Objective(beta=0.0, entropy=0.15, replay=64),
+        optimizer=make_adam(0.04),
     )
     replay = replace(
         gradient,
         cloning=replace(base.cloning, entropy=0.25),
-        curation=replace(gradient.curation, own_seeds=True),
         # This holds the latest 24 successes of a task, or about that many.
         objective=Objective(
             beta=0.0, replay=16, replay_mib=0.05, policy_gradient=False
         ),
         optimizer=make_adam(0.1, b2=0.999),
     )
-    return {"gradient": gradient, "shuffled": gradient, "replay": replay}
+    arms = {"gradient": gradient, "shuffled": gradient, "replay": replay}
+    for name, off in PARTS.items():
+        arms[f"no_{name}"] = turn_off(gradient, off)
+    return arms
 
 
-def make_shared_arms() -> dict[str, RLRun]:
-    """Returns the same comparison for a policy whose weights all pages share."""
-    base = make_replay_arms()["gradient"]
-    policy = replace(base.policy, width=64)
-    gradient = replace(base, policy=policy, max_env_steps=30_000)
-    replay = replace(
-        gradient,
-        cloning=replace(base.cloning, entropy=0.3),
-        curation=replace(base.curation, own_seeds=True),
-        objective=replace(base.objective, policy_gradient=False),
-    )
-    return {"shared_gradient": gradient, "shared_replay": replay}
+def turn_off(run: RLRun, settings: dict[str, Any]) -> RLRun:
+    """Returns a run with other settings of its curation."""
+    return replace(run, curation=replace(run.curation, **settings))
 
 
 def make_curation_arms() -> dict[str, RLRun]:
-    """Returns the arms that train with all, none or all but one part of curation."""
+    """Returns the arms that train without replay, with curation and without."""
     curation = replace(
         make_base_run(tuple(DEPTHS), dead_ends=True),
         max_env_steps=30_000,
@@ -166,12 +157,7 @@ def make_curation_arms() -> dict[str, RLRun]:
         optimizer=make_adam(3.0, b2=0.999, eps=0.1),
     )
     everything_off = {k: v for part in PARTS.values() for k, v in part.items()}
-    arms = {"curation": curation}
-    for name, off in (PARTS | {"curation": everything_off}).items():
-        arms[f"no_{name}"] = replace(
-            curation, curation=replace(curation.curation, **off)
-        )
-    return arms
+    return {"curation": curation, "no_curation": turn_off(curation, everything_off)}
 
 
 def evaluate_greedily(run: RLRun) -> dict[str, float]:
@@ -248,7 +234,7 @@ def main(arguments: list[str]) -> None:
     os.environ.setdefault("JAX_COMPILATION_CACHE_DIR", str(cache))
     os.environ.setdefault("JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS", "0")
     os.environ.setdefault("JAX_PLATFORMS", "cpu")
-    runs = make_replay_arms() | make_shared_arms() | make_curation_arms()
+    runs = make_replay_arms() | make_curation_arms()
     results: dict[str, list[Any]] = {arm: [] for arm in options.arms}
     for seed in options.seeds:
         for arm in options.arms:

@@ -27,8 +27,7 @@ def test_only_the_solution_is_rewarded(dead_ends):
 
 
 def test_every_compared_arm_is_a_valid_run():
-    runs = forms.make_replay_arms() | forms.make_shared_arms()
-    runs |= forms.make_curation_arms()
+    runs = forms.make_replay_arms() | forms.make_curation_arms()
     assert set(runs) == set(forms.ARMS)
     for run in runs.values():
         validate(run)

@@ -2,7 +2,6 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
 import jax
@@ -26,15 +25,12 @@ Params = dict[str, jax.Array]
 
 @dataclass(frozen=True)
 class FormPolicy(TinyPolicy):
-    """A linear head for each page, or a network of two layers that all pages share."""
-
-    width: int = 0
-    """width of the shared network; 0: linear heads"""
+    """A linear head for each page."""
 
     def build(self, space: object) -> Policy:
         """Builds the policy, whose one token is the action."""
         return Policy(
-            partial(init_params, self.width),
+            init_params,
             sample_actions,
             score_actions,
             action=lambda tokens: Action(Kind.TYPE, token=int(tokens[0])),
@@ -43,18 +39,11 @@ class FormPolicy(TinyPolicy):
         )
 
 
-def init_params(shared_width: int, key: jax.Array) -> Params:
+def init_params(key: jax.Array) -> Params:
     """Returns weights with which all actions are equally likely."""
-    if not shared_width:
-        return {
-            "head": jnp.zeros((PAGES, FEATURES, ACTIONS)),
-            "bias": jnp.zeros((PAGES, ACTIONS)),
-        }
-    input_key, page_key = jax.random.split(key)
     return {
-        "input": jax.random.normal(input_key, (FEATURES, shared_width)) / FEATURES**0.5,
-        "page": jax.random.normal(page_key, (PAGES, shared_width)),
-        "output": jnp.zeros((shared_width, ACTIONS)),
+        "head": jnp.zeros((PAGES, FEATURES, ACTIONS)),
+        "bias": jnp.zeros((PAGES, ACTIONS)),
     }
 
 
@@ -63,11 +52,8 @@ def compute_logits(params: Params, pages: ArrayLike) -> jax.Array:
     pages = jnp.asarray(pages)
     ids = pages[:, 0]
     features = (pages[:, 1:] - form_env.FEATURE_ZERO) / form_env.FEATURE_SCALE
-    if "head" in params:
-        logits = (features[:, :, None] * params["head"][ids]).sum(1)
-        return logits + BIAS_SCALE * params["bias"][ids]
-    hidden = jax.nn.relu(features @ params["input"] + params["page"][ids])
-    return hidden @ params["output"]
+    logits = (features[:, :, None] * params["head"][ids]).sum(1)
+    return logits + BIAS_SCALE * params["bias"][ids]
 
 
 def _log_probs(params: Params, pages: ArrayLike, temperature: ArrayLike) -> jax.Array:
