@@ -6,6 +6,7 @@ driver finds it by name. The actor starts the same worker as a local run.
 
 import contextlib
 import importlib
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -13,6 +14,7 @@ from typing import Any
 
 from jaxlab.errors import UserError, format_missing_extra
 from jaxlab.research.experimentation import environment, worker
+from jaxlab.system import ray_cluster
 
 
 class RayExecutor:
@@ -32,10 +34,11 @@ class RayExecutor:
             "num_gpus": float(options.get("run_gpus", 0)),
         }
         if not ray.is_initialized():
-            ray.init(
-                address=options.get("ray_address"),
+            ray_cluster.join(
+                ray,
+                options.get("ray_address"),
+                os.process_cpu_count() or 1,
                 namespace="jaxlab.research",
-                include_dashboard=False,
                 log_to_driver=False,
             )
 
