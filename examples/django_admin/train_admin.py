@@ -20,10 +20,6 @@ def config():
         arguments={"scripted": False},
     )
     optimizer = replace(run.cloning.optimizer, schedule="cosine")
-    cloning = replace(
-        run.cloning, episodes=15, updates=1200, entropy=0.3, optimizer=optimizer
-    )
-    objective = replace(run.objective, replay=128, policy_gradient=False)
-    run = replace(run, optimizer=replace(run.optimizer, lr=0.006))
-    run = replace(run, envs=envs, cloning=cloning, objective=objective)
+    cloning = replace(run.cloning, episodes=15, updates=1200, optimizer=optimizer)
+    run = replace(run, envs=envs, cloning=cloning)
     return replace(run, out="runs/admin", groups=2, max_env_steps=300)

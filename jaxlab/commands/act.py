@@ -2,7 +2,6 @@
 
 import dataclasses
 import json
-import sys
 from pathlib import Path
 from typing import Annotated
 
@@ -43,8 +42,9 @@ class Options:
 
     jaxlab act runs/todo --url http://localhost:8000 'Add the item "Buy milk".'
 
-    Nothing checks free text. The exit code is 0 if the agent finished, 3 if it declined
-    the instruction, and 1 if it reached the step limit or you rejected an action.
+    Nothing checks free text, so it asks before each action, and needs a terminal or
+    --yes. The exit code is 0 if the agent finished, 3 if it declined the instruction,
+    and 1 if it reached the step limit or you rejected an action.
     """
 
     folder: Annotated[Path, tyro.conf.Positional, tyro.conf.arg(metavar="RUN")]
@@ -68,7 +68,9 @@ class Options:
     max_steps: int | None = None
     """limit on actions, finish included; None: the run's envs.max_steps"""
     confirm: bool = False
-    """ask before each action; any answer but y stops the agent"""
+    """ask before each action of a named task too; any answer but y stops the agent"""
+    yes: bool = False
+    """carry out free text without asking, although nothing checks it"""
     show_browser: bool = False
     """open a visible window"""
     image: Path | None = None
@@ -85,7 +87,7 @@ def main(arguments: list[str]) -> None:
     target = options.save_storage_state and normalize_path(options.save_storage_state)
     if target and not target.parent.is_dir():
         raise ConfigError(f"the folder of {target} does not exist; create it")
-    from jaxlab.rl.acting import act
+    from jaxlab.rl.acting import act, ask_on_terminal
 
     result = act(
         options.folder,
@@ -95,11 +97,12 @@ def main(arguments: list[str]) -> None:
         cookies=cookies,
         origins=options.origin,
         max_steps=options.max_steps,
-        confirm=_ask if options.confirm else None,
+        confirm=ask_on_terminal if options.confirm else None,
         show_browser=options.show_browser,
         image=options.image,
         code=options.code,
         arguments=task_arguments,
+        yes=options.yes,
     )
     if not result.url:
         raise InfeasibleError(
@@ -193,8 +196,3 @@ def _parse_cookie(text: str) -> tuple[str, str]:
     if not name or not equals:
         raise ConfigError("a --cookie has no name; write it as NAME=VALUE")
     return name, value
-
-
-def _ask(action: str) -> bool:
-    print(f"{action}? [y/N] ", end="", file=sys.stderr, flush=True)
-    return sys.stdin.readline().strip().casefold() in ("y", "yes")

@@ -5,7 +5,7 @@ import dataclasses
 import functools
 import io
 import json
-from collections import defaultdict
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
@@ -13,15 +13,12 @@ from typing import Any, Literal, NamedTuple
 from jaxlab import config
 from jaxlab.config_json import read_json
 from jaxlab.errors import ConfigError, UserError
-from jaxlab.rl import named_tasks
+from jaxlab.rl import named_tasks, precedents
 from jaxlab.rl.config import RLRun
-from jaxlab.rl.data_manager.schema import TrajectoryRef
-from jaxlab.rl.data_manager.store import Store
-from jaxlab.rl.data_manager.trajectory import Trajectory
 from jaxlab.rl.env_cluster.factory import prepare_env
 from jaxlab.rl.envs.action_conversion import to_env_action
 from jaxlab.rl.envs.api import Action, Crash, Kind, copy_observation
-from jaxlab.rl.envs.elements import CELL_SEPARATOR, DECLINE, Page, decode_page
+from jaxlab.rl.envs.elements import CELL_SEPARATOR, DECLINE, decode_page
 from jaxlab.rl.envs.gestures import ElementAction
 from jaxlab.rl.envs.web.app import WINDOW_SIZE, WebAppEnv, WebProblem
 from jaxlab.rl.evaluation.evaluate import Actor, load_actor, make_scene
@@ -39,7 +36,16 @@ Outcome = Ending | Verdict
 _print_line = functools.partial(print, flush=True)
 _ENDINGS = (ElementAction("finish"), DECLINE)
 _TILES_PER_ROW = 2
-_STARTS_PER_TASK = 4
+
+
+class _UnfamiliarPageError(Crash):
+    """The agent has come to a page that is unlike training's."""
+
+    def __init__(self, url: str) -> None:
+        super().__init__(
+            f"{url} is unlike the pages in training, so the agent does nothing there; "
+            "check the URL and the login"
+        )
 
 
 class ActResult(NamedTuple):
@@ -77,6 +83,7 @@ def act(
     log_fn: logs.Sink | None = _print_line,
     code: str | Path | None = None,
     arguments: Mapping[str, Any] | None = None,
+    yes: bool = False,
 ) -> ActResult:
     """Lets a run's latest policy carry out a task or free text in a web application.
 
@@ -93,15 +100,18 @@ def act(
         origins: further origins that the browser may reach, besides that of `url`.
         max_steps: limit on actions, `finish` included; None: the run's.
         confirm: receives each action before it is executed; False stops the agent.
+            None: free text asks on the terminal, and a named task does not ask.
         show_browser: open a visible window.
         image: a PNG file for a screenshot of each step.
         log_fn: receives a line for each action; None: use `logging`.
         code: the Python file that defines or imports the tasks' functions, and any
             custom policy; it is executed.
         arguments: keyword arguments for the task's function.
+        yes: carry out free text without asking, although nothing checks it.
 
     Raises:
-        UserError: the run has no weights, or the page does not load or crashes.
+        UserError: the run has no weights; a page does not load, crashes or is unlike
+            training's; or free text has neither `confirm`, `yes` nor a terminal.
 
     Examples:
         >>> from jaxlab import rl
@@ -109,7 +119,7 @@ def act(
         >>> call = {"code": "todo_tasks.py", "arguments": {"title": "buy milk"}}
         >>> rl.act("runs/todo", url, "add", **call).outcome  # doctest: +SKIP
         'solved'
-        >>> rl.act("runs/todo", url, 'Add "buy tea".').outcome  # doctest: +SKIP
+        >>> rl.act("runs/todo", url, 'Add "tea".', yes=True).outcome  # doctest: +SKIP
         'finished'
     """
     run, namespace = _load_run(folder, code)
@@ -133,16 +143,18 @@ def act(
     problem = problem._replace(cookies={**problem.cookies, **(cookies or {})})
     if storage_state is not None:
         problem = problem._replace(storage_state=None)
-    starts = _load_starts(folder, run)
+    episodes = precedents.load_episodes(folder, run)
     app = WebAppEnv(
         url,
         lambda task, rng: problem,
         origins=origins,
-        size=_find_window_size(starts),
+        size=_find_window_size(episodes),
         exclusive=False,
         storage_state=storage_state,
         show_browser=show_browser,
     )
+    if function is None and not yes:
+        confirm = confirm or _require_terminal(run.envs.tasks)
     actions: list[str] = []
     scenes: list[Scene] = []
     with logs.forward_to(log_fn), kill_children_on_exit(), contextlib.closing(app):
@@ -151,27 +163,32 @@ def act(
                 f"warning: {folder} was trained without envs.require_finish, so it may "
                 "not stop when it is done; train a new run, or confirm each action"
             )
-        if function is None and instruction in run.envs.tasks:
-            reason = named_tasks.describe_unknown_task(instruction, envs.tasks, code)
-            logger.warning(
-                f"warning: this is free text, which nothing checks: {reason}"
-            )
-        if function is None and not run.envs.decline:
-            logger.warning(
-                f"warning: {folder} was trained without envs.decline, so it follows "
-                "even a wrong instruction; train a new run, or confirm each action"
-            )
         env = prepare_env(app, envs)
         actor, _ = load_actor(folder, run, env.observation_space)
+        version = envs.features_version or 0
+        if function is not None and envs.page_format == "features" and version > 1:
+            routine = precedents.Routine(episodes.get(instruction, ()))
+            values = (arguments or {}).values()
+            actor = precedents.CallActor(
+                actor, env, version, routine, problem.instruction, values
+            )
+
+        def check_page() -> None:
+            if not precedents.is_familiar(app.page, episodes.values()):
+                raise _UnfamiliarPageError(app.current_url)
+
         try:
             observation = copy_observation(env.reset(seed=0)[0])
-            if not _is_familiar(app.page, starts):
-                logger.warning(
-                    f"warning: {app.current_url} lacks most controls of the first "
-                    "pages in training; check the URL and the login"
-                )
+            check_page()
             run_agent = functools.partial(
-                _run_agent, env, actor, observation, confirm, actions, scenes
+                _run_agent,
+                env,
+                actor,
+                observation,
+                confirm,
+                actions,
+                scenes,
+                check_page,
             )
             outcome = run_agent() if function is None else _run_checked(app, run_agent)
             final_url = app.current_url
@@ -186,12 +203,30 @@ def act(
                 state = _describe_data(problem)
                 logger.warning(f"stopped after {len(actions)} actions{state}")
             raise
-        if not scenes:  # the task was solved from the start
-            scenes.append(make_scene(env, observation, None))
+        # A task that was solved from the start has no scene yet.
+        scenes = scenes or [make_scene(env, observation, None)]
     if image:
         path = normalize_path(image)
         _save_image(path, problem.instruction, scenes, actions, outcome)
     return ActResult(outcome, tuple(actions), final_url, final_state)
+
+
+def ask_on_terminal(action: str) -> bool:
+    """Prints an action, and returns whether the user's answer allows it."""
+    sys.stderr.write(f"{action}? [y/N] ")
+    sys.stderr.flush()
+    return sys.stdin.readline().strip().casefold() in ("y", "yes")
+
+
+def _require_terminal(tasks: Sequence[str]) -> Callable[[str], bool]:
+    """Returns `ask_on_terminal`, or raises ConfigError if nobody could answer."""
+    if sys.stdin is None or not sys.stdin.isatty():
+        raise ConfigError(
+            "free text asks before each action, but there is no terminal; call a task "
+            f"by name ({', '.join(tasks)}) with --code FILE, or pass --yes (yes=True) "
+            "to let the agent act unchecked"
+        )
+    return ask_on_terminal
 
 
 def _run_checked(app: WebAppEnv, run_agent: Callable[[], Ending]) -> Verdict:
@@ -205,7 +240,11 @@ def _run_checked(app: WebAppEnv, run_agent: Callable[[], Ending]) -> Verdict:
             "the task's check `unchanged` is false before the first action; let it "
             "compare with the data that its function has read"
         )
-    run_agent()
+    try:
+        run_agent()
+    except _UnfamiliarPageError:
+        if not app.is_solved():
+            raise
     if not app.outcome:  # the user has stopped it, perhaps at an open prompt
         app.step(Action(Kind.DONE).to_dict())
     if app.is_solved():
@@ -256,45 +295,12 @@ def _check_request(instruction: str, max_steps: int, image: str | Path | None) -
         raise ConfigError(f"the folder of the image {image} does not exist; create it")
 
 
-def _load_starts(folder: str | Path, run: RLRun) -> list[list[Trajectory]]:
-    """Returns a few stored episodes of each task, for their first pages."""
-    query = f"""SELECT path, sha256 FROM experience WHERE task = ? UNION ALL
-        SELECT path, sha256 FROM trajectory WHERE task = ? AND path != ''
-        LIMIT {_STARTS_PER_TASK}"""
-    starts = defaultdict(list)
-    with Store(folder, run.store) as store:
-        for task in run.envs.tasks:
-            for row in store.database.query(query, task, task):
-                with contextlib.suppress(OSError, ValueError):  # blobs were not copied
-                    starts[task].append(store.load(TrajectoryRef(0, 0.0, 0, *row)))
-    return [episodes for episodes in starts.values() if episodes]
-
-
-def _find_window_size(starts: Sequence[Sequence[Trajectory]]) -> tuple[int, int]:
+def _find_window_size(
+    episodes: Mapping[str, Sequence[precedents.Episode]],
+) -> tuple[int, int]:
     """Returns the window's height and width in training, or the default."""
-    if not starts:
-        return WINDOW_SIZE
-    page = decode_page(starts[0][0].text)
-    height, width = page.size if page else starts[0][0].final.shape[:2]
+    height, width = next((x[0].size for x in episodes.values()), WINDOW_SIZE)
     return height, width
-
-
-def _is_familiar(page: Page, starts: Sequence[Sequence[Trajectory]]) -> bool:
-    """Returns whether a page resembles the first page of a task from training.
-
-    `starts` has some stored episodes of each task. A task's usual controls are those
-    whose names are on the first page of all its episodes. The page is familiar if it
-    has at least half of some task's usual controls, or if `starts` is empty.
-    """
-
-    def list_names(page: Page | None) -> set[str]:
-        return {element.name for element in page.elements} if page else set()
-
-    usual = [
-        set.intersection(*(list_names(decode_page(x.text)) for x in episodes))
-        for episodes in starts
-    ]
-    return not usual or any(2 * len(x & list_names(page)) >= len(x) for x in usual)
 
 
 def _run_agent(
@@ -304,15 +310,18 @@ def _run_agent(
     confirm: Callable[[str], bool] | None,
     actions: list[str],
     scenes: list[Scene],
+    check_page: Callable[[], None] = lambda: None,
 ) -> Ending:
     """Runs an episode to its end, appending to `actions` and `scenes` as it goes."""
     while True:
         action = to_env_action(env, actor.act(observation), observation["text"])
         scene = make_scene(env, observation, action)
         line = _describe_scene(scene, env.unwrapped.vocabulary)
-        if confirm and action not in _ENDINGS and not confirm(line):
-            scenes.append(scene._replace(action=None))
-            return "declined"
+        if action not in _ENDINGS:
+            check_page()
+            if confirm and not confirm(line):
+                scenes.append(scene._replace(action=None))
+                return "declined"
         logger.info(f"{len(actions) + 1}. {line}")
         actions.append(line)
         scenes.append(scene)

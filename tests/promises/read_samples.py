@@ -795,6 +795,10 @@ def serve_folder(folder: str) -> Iterator[str]:
             server.shutdown()
 
 
+UNASKED: dict[str, Any] = {"confirm": lambda _: True, "log_fn": None}
+"""Options with which `act` of every release carries out free text silently."""
+
+
 def act_on_list() -> dict[str, Any]:
     """Returns what a policy does in a browser, if a row exists and if it does not."""
     from jaxlab import rl
@@ -803,7 +807,7 @@ def act_on_list() -> dict[str, Any]:
     with serve_folder("page") as url:
         for name in ("tea", "jam"):
             page = f"{url}?items=soap,tea,olives"
-            result = rl.act("runs/declining", page, f'Delete "{name}"', log_fn=None)
+            result = rl.act("runs/declining", page, f'Delete "{name}"', **UNASKED)
             values[name] = {
                 "outcome": result.outcome,
                 "actions": result.actions,
@@ -1062,7 +1066,7 @@ def act_on_form() -> dict[str, Any]:
     from jaxlab import rl
 
     with serve_folder("form") as url:
-        result = rl.act("runs/form", url, 'Sign up "Ivy" for gold', log_fn=None)
+        result = rl.act("runs/form", url, 'Sign up "Ivy" for gold', **UNASKED)
     return {
         "outcome": result.outcome,
         "actions": result.actions,

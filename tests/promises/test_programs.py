@@ -49,6 +49,10 @@ BREAKS = {
         rf"--detect\.({_TEST_FIELDS}) is gone",
         r"\.health\.(DetectConfig|Baseline): the argument ",
     ),
+    "`objective.replay_rewordings`": (
+        r"--objective\.replay.rewordings is gone",
+        r"\.Objective: the argument 'replay_rewordings' is gone",
+    ),
     "the extra `baselines`": ("^extras: baselines ",),
     "`SHARD`": ("^targets of make: SHARD ",),
 }

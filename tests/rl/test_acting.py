@@ -68,6 +68,10 @@ def url(tmp_path_factory):
     folder = tmp_path_factory.mktemp("site")
     (folder / "index.html").write_text(PAGE)
     (folder / "login.html").write_text("<input title=Password><button>Log in</button>")
+    expiring = (
+        PAGE + "<script>item.oninput = () => { location = 'login.html' }</script>"
+    )
+    (folder / "expiring.html").write_text(expiring)
     handler = functools.partial(QuietHandler, directory=folder)
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
@@ -75,19 +79,10 @@ def url(tmp_path_factory):
         server.shutdown()
 
 
-def train_with_fewer_contrasts(spec):
-    """Runs the trainer; the usual 1200 pairs would take most of its time."""
-    from jaxlab.rl.training import contrast_copies, trainer
-
-    contrast_copies.MAX_DEMONSTRATION_PAIRS = 240
-    trainer.trainer_main(spec)
-
-
 @pytest.fixture(scope="module")
 def folder(url, tmp_path_factory):
     """Returns a run whose environment no longer exists."""
     # The environment's host imports this file, and needs no JAX.
-    from jaxlab.rl.launch import EntryPoints
     from tests.rl.support.runs import train_forked
 
     out = tmp_path_factory.mktemp("run")
@@ -110,7 +105,7 @@ def folder(url, tmp_path_factory):
         rollout=Rollout(workers=1, buckets=(1,)),
         loggers=("jsonl",),
     )
-    train_forked(run, mains=EntryPoints(learner=train_with_fewer_contrasts))
+    train_forked(run)
     path = out / "config.json"
     path.write_text(path.read_text().replace(__name__, "no_such_module"))
     return out
@@ -125,7 +120,8 @@ def read_items(storage_state):
 @needs_browser
 def test_the_agent_types_a_span_and_stops_by_itself(folder, url):
     lines = []
-    result = rl.act(folder, url, "Please order blue washer for me", log_fn=lines.append)
+    instruction = "Please order blue washer for me"
+    result = rl.act(folder, url, instruction, log_fn=lines.append, yes=True)
     assert result.outcome == "finished"
     assert result.url == f"{url}/"
     assert lines[0] == '1. type "blue washer" in [0] textbox "Item"'
@@ -140,7 +136,7 @@ def test_the_agent_types_a_span_and_stops_by_itself(folder, url):
 def test_a_saved_state_continues_with_its_login(folder, url, tmp_path):
     state = tmp_path / "state.json"
     image = tmp_path / "steps.png"
-    command = [str(folder), "--url", url, "--save-storage-state", str(state)]
+    command = [str(folder), "--url", url, "--save-storage-state", str(state), "--yes"]
     act_command.main([*command, 'Order "tea".', "--cookie", "user=a=b"])
     options = ["--storage-state", str(state), "--image", str(image)]
     act_command.main([*command, 'Order "jam".', *options])
@@ -158,7 +154,7 @@ def test_a_saved_state_continues_with_its_login(folder, url, tmp_path):
     [
         (["--confirm"], "y\nno\n", "action 2 was declined"),
         (["--confirm"], "", "action 1 was declined"),
-        (["--max-steps", "1"], "", "did not finish in 1 actions"),
+        (["--max-steps", "1", "--yes"], "", "did not finish in 1 actions"),
     ],
 )
 def test_a_stopped_agent_fails_and_orders_nothing(
@@ -184,7 +180,7 @@ def test_a_declined_instruction_has_its_own_exit_code(
     state = tmp_path / "state.json"
     command = [str(folder), "--url", url, "--save-storage-state", str(state)]
     with pytest.raises(UserError, match="declined the instruction, and no") as error:
-        act_command.main([*command, 'Do not order "tea".'])
+        act_command.main([*command, 'Do not order "tea".', "--yes"])
     assert error.value.exit_code == 3
     assert read_items(json.loads(state.read_text())) == {}
 
@@ -203,11 +199,56 @@ def test_a_run_that_never_learned_to_stop_is_reported(folder, url, tmp_path):
 
 @pytest.mark.slow
 @needs_browser
-def test_an_unfamiliar_first_page_is_reported(folder, url):
+@pytest.mark.parametrize("page, count", [("login", 0), ("expiring", 1)])
+@pytest.mark.parametrize("instruction", ["order", 'Order "tea".'])
+def test_the_agent_does_nothing_on_an_unfamiliar_page(
+    instruction, page, count, folder, url, tmp_path
+):
+    code = tmp_path / "tasks.py"
+    code.write_text(TASKS)
     lines = []
-    options = {"confirm": lambda _: False, "log_fn": lines.append}
-    rl.act(folder, f"{url}/login.html", "Order it", **options)
-    assert "login.html lacks most controls" in lines[0]
+    arguments = {"item": "tea"} if instruction == "order" else {}
+    options = {"code": code, "arguments": arguments, "log_fn": lines.append}
+    with pytest.raises(UserError, match="login.html is unlike the pages in training"):
+        rl.act(folder, f"{url}/{page}.html", instruction, yes=True, **options)
+    assert len(lines) == count
+
+
+class Terminal(io.StringIO):
+    def isatty(self):
+        return True
+
+
+@pytest.mark.slow
+@needs_browser
+@pytest.mark.parametrize("answers, orders", [("y\ny\n", "tea;"), ("y\n\n", None)])
+def test_free_text_asks_on_a_terminal(
+    answers, orders, folder, url, monkeypatch, capsys
+):
+    monkeypatch.setattr(sys, "stdin", Terminal(answers))
+    result = rl.act(folder, url, 'Order "tea".')
+    assert read_items(result.storage_state).get("orders") == orders
+    assert capsys.readouterr().err.count("? [y/N]") == 2
+
+
+@pytest.mark.slow
+@needs_browser
+def test_a_run_without_its_successes_is_refused(folder, url, tmp_path):
+    copy = shutil.copytree(folder, tmp_path / "run")
+    shutil.rmtree(copy / "blobs")
+    with pytest.raises(UserError, match="copy the whole run folder"):
+        rl.act(copy, url, 'Order "tea".', yes=True)
+
+
+@pytest.mark.slow
+@needs_browser
+@pytest.mark.parametrize("item", ['27" monitor', 'read "Dune"', "Zoë", "Order"])
+def test_a_named_call_types_its_value_exactly(item, folder, url, tmp_path):
+    code = tmp_path / "tasks.py"
+    code.write_text(TASKS)
+    result = rl.act(folder, url, "order", code=code, arguments={"item": item})
+    assert result.outcome == "solved"
+    assert result.actions[0] == f'type "{item}" in [0] textbox "Item"'
 
 
 TASKS = """
@@ -306,6 +347,7 @@ def test_bad_calls_are_rejected_before_any_action(
     "arguments, message",
     [
         (["missing", "Order"], "has no config.json"),
+        (["run", "Order"], r"no terminal; call a task by name \(click\).*--yes"),
         (["run", " "], "the instruction is empty"),
         (["run", "order", "--item", "tea"], "--item.*arguments need --code"),
         (["run", "Order", "--max-steps", "0"], "at least 1"),
@@ -318,6 +360,7 @@ def test_bad_requests_are_rejected_before_any_action(
     arguments, message, url, tmp_path, monkeypatch
 ):
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "stdin", io.StringIO("y\n"))
     (tmp_path / "run").mkdir()
     config.save(RLRun(), tmp_path / "run/config.json")
     with pytest.raises(ConfigError, match=message):

@@ -19,30 +19,26 @@ from jaxlab.rl.config import (
     Cloning,
     ElementPolicy,
     Envs,
-    Objective,
     RLRun,
     VLMPolicy,
     resolve_defaults,
     validate,
 )
-from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.env_cluster.factory import prepare_env
 from jaxlab.rl.env_cluster.local_rollout import EpisodeSpec, run_expert
-from jaxlab.rl.envs import gestures
+from jaxlab.rl.envs import WebProblem, gestures
 from jaxlab.rl.envs.action_conversion import to_env_action
-from jaxlab.rl.envs.elements import DECLINE, Element, decode_page, is_valid
+from jaxlab.rl.envs.elements import DECLINE, Element
 from jaxlab.rl.envs.gestures import ElementAction
 from jaxlab.rl.evaluation import env_check
 from jaxlab.rl.evaluation.evaluate import build_actor, format_table, run_episode
 from jaxlab.rl.evaluation.report import Episode, summarize
-from jaxlab.rl.policies.element import contrasts, naming, table
+from jaxlab.rl.policies.element import naming, table
 from jaxlab.rl.policies.vlm import element_format, name_format
 from jaxlab.rl.recording.archive import Archive
 from jaxlab.rl.recording.encoding import Encoder
 from jaxlab.rl.recording.session import Session
 from jaxlab.rl.stored_settings import adopt_stored_settings
-from jaxlab.rl.training.contrast_copies import Contrasts
-from jaxlab.rl.training.pool import PoolCache
 from jaxlab.rl.training.update import clone_policy, select_demonstrations
 from tests.rl.support.simulated_list import SimulatedList
 
@@ -303,70 +299,30 @@ def test_only_an_unexplained_word_may_extend_a_name(instruction, may_extend):
     assert row.record.is_whole != may_extend
 
 
-@pytest.fixture(scope="module")
-def demonstrations():
-    run = make_run(screenshots="none")  # each derived step would copy the screenshot
-    specs = [EpisodeSpec(0, "delete", seed) for seed in range(6)]
-    return list(run_expert(run.policy.build({}), make_env(run), specs))
-
-
-def test_emptying_a_field_is_not_declined_if_it_is_a_task():
-    request = contrasts.Request("Delete ada", "ada", "", None)
-    repertoire = contrasts.Repertoire(
-        [request], ["Phone", "City"], [["lock A"]], cleared=["Phone"]
-    )
-    rng = Random(0)
-    others = [contrasts._write_other_task(request, repertoire, rng) for _ in range(99)]
-    assert "city" in " ".join(others) and "phone" not in " ".join(others)
+class SometimesInfeasible(SimulatedList):
+    def make_problem(self, task, rng):
+        problem = super().make_problem(task, rng)
+        if self.prepared or rng.random() < 0.5:
+            return problem
+        before = list(self.items)
+        instruction = f"Do not {problem.instruction.lower()}"
+        return WebProblem(instruction, lambda: self.items == before, feasible=False)
 
 
 @pytest.mark.slow
-def test_a_copy_deletes_only_the_row_that_it_names(demonstrations):
-    [copy] = Contrasts(make_run(), demonstrations).derive(demonstrations[0])
-    actions = list(map(table.decode_action, copy.tokens))
-    assert 0.3 < actions.count(DECLINE) / len(actions) < 0.7
-    for text, action in zip(copy.texts, actions, strict=True):
-        page = decode_page(text)
-        assert is_valid(page, action)
-        if action.kind == "click":
-            name, _ = page.elements[action.element].context.split("\t")
-            assert name in page.instruction
-
-
-@pytest.mark.slow
-def test_replay_holds_the_same_copies_after_a_resume(demonstrations, tmp_path):
-    run = replace(make_run(), objective=Objective(replay=1))
-    with Store(tmp_path) as store:
-        for demo in demonstrations[:2]:
-            store.add_experience(demo, replay=True)
-        buffers = [PoolCache(run, store, 1, pytest.fail) for _ in range(2)]
-        for buffer in buffers:
-            buffer.refresh()
-    first, second = (buffer.successes["delete"][0] for buffer in buffers)
-    assert first.length == 2
-    assert table.DECLINE_TOKEN in first.steps.tokens[first.useful, 0]
-    np.testing.assert_array_equal(first.steps.instruction, second.steps.instruction)
-
-
-@pytest.mark.slow
-def test_an_agent_that_saw_only_successes_declines(demonstrations):
+def test_an_agent_learns_to_decline_from_infeasible_problems():
     run = make_run(screenshots="none")
     policy = run.policy.build({})
-    contrasts = Contrasts(run, demonstrations)
-    copies = [copy for x in demonstrations for copy in contrasts.derive(x)]
+    env = prepare_env(SometimesInfeasible(), run.envs)
+    specs = [EpisodeSpec(0, "delete", seed) for seed in range(24)]
+    demonstrations = list(run_expert(policy, env, specs))
     cloning = Cloning(300, 32, optimizer=AdamW(lr=5e-3, weight_decay=0.0))
     params = policy.init(jax.random.key(0))
-    *_, (params, _) = clone_policy(cloning, policy, params, demonstrations + copies, 0)
-    env = make_env(run)
+    *_, (params, _) = clone_policy(cloning, policy, params, demonstrations, 0)
     items = ["tea", "green olives", "soap"]
     expected = {
         'Delete "green olives"': ["tea", "soap"],
         "Remove soap from the list.": ["tea", "green olives"],
-        'Delete "jam"': items,
-        'Delete "olives"': items,
-        'Delete "black olives"': items,
-        "Remove soaps from the list.": items,
-        "Remove soap dish from the list.": items,
         'Do not delete "tea"': items,
     }
     for instruction, after in expected.items():
@@ -376,3 +332,9 @@ def test_an_agent_that_saw_only_successes_declines(demonstrations):
         outcome = acting._run_agent(env, actor, observation, None, [], [])
         assert env.unwrapped.items == after, instruction
         assert outcome == ("infeasible" if after == items else "finished")
+
+
+def test_a_stored_run_that_reworded_its_successes_loads():
+    stored = json.loads(json.dumps(config.to_json(make_run())))
+    stored["objective"]["replay_rewordings"] = 4
+    assert config.from_json(stored) == make_run()

@@ -8,7 +8,7 @@ import pytest
 
 from jaxlab import config
 from jaxlab.config import AdamW
-from jaxlab.rl import acting
+from jaxlab.rl import acting, precedents
 from jaxlab.rl.config import Cloning, ElementPolicy, Envs, RLRun, resolve_defaults
 from jaxlab.rl.env_cluster.factory import prepare_env
 from jaxlab.rl.env_cluster.local_rollout import EpisodeSpec, run_expert
@@ -22,7 +22,6 @@ from jaxlab.rl.policies.element.features import PageEncoder
 from jaxlab.rl.policies.element.mention_order import describe_order
 from jaxlab.rl.policies.element.naming import find_namings
 from jaxlab.rl.stored_settings import adopt_stored_settings
-from jaxlab.rl.training.contrast_copies import Contrasts
 from jaxlab.rl.training.update import clone_policy
 from tests.rl.support.simulated_list import NAMES, SimulatedList
 
@@ -109,15 +108,16 @@ def test_five_demonstrations_teach_the_order_of_two_records():
     env = prepare_env(app, run.envs)
     specs = [EpisodeSpec(0, "merge", seed) for seed in range(10, 15)]
     demonstrations = list(run_expert(policy, env, specs))
-    contrasts = Contrasts(run, demonstrations)
-    copies = [copy for x in demonstrations for copy in contrasts.derive(x)]
     cloning = Cloning(600, 32, optimizer=AdamW(lr=5e-3, weight_decay=0.0))
     params = policy.init(jax.random.key(0))
-    *_, (params, _) = clone_policy(cloning, policy, params, demonstrations + copies, 0)
+    *_, (params, _) = clone_policy(cloning, policy, params, demonstrations, 0)
     actor = build_actor(policy, params)
     app.names = ["Black Friday", "tin cups", "nails", "Oslo 2", "wool", "garden hose"]
     app.wordings = app.wordings[:1]
+    routine = precedents.Routine(list(map(precedents._read_episode, demonstrations)))
     for seed in range(20):
         observation, _ = env.reset(seed=seed)
-        acting._run_agent(env, actor, observation, None, [], [])
+        call = routine, app.page.instruction, app.page.values
+        caller = precedents.CallActor(actor, env, 4, *call)
+        acting._run_agent(env, caller, observation, None, [], [])
         assert app.is_solved(), (app.page.instruction, app.clicked)

@@ -2,13 +2,15 @@
 
 Until it finishes, the run's `imitation/` folder holds the demonstrations and a periodic
 checkpoint, so an interrupted run resumes and reaches the same weights. Both are keyed
-by a hash of the config fields and episodes that they depend on. Meanwhile the weights
-are offered to the env cluster for monitoring rollouts.
+by a hash of the config fields, episodes and environment's code that they depend on.
+Meanwhile the weights are offered to the env cluster for monitoring rollouts.
 """
 
 import contextlib
 import dataclasses
 import hashlib
+import importlib.util
+import re
 import shutil
 import time
 from collections import Counter, defaultdict
@@ -27,8 +29,8 @@ from jaxlab.config_json import to_hashed_repr
 from jaxlab.core.state import State, with_frozen
 from jaxlab.errors import UserError
 from jaxlab.parallel.multihost import broadcast_from_process_0
-from jaxlab.rl.config import DECLINING_VERSIONS, Cloning, Envs, RLRun
-from jaxlab.rl.data_manager import demonstrations
+from jaxlab.rl.config import Cloning, Envs, RLRun
+from jaxlab.rl.data_manager import demonstrations, pool
 from jaxlab.rl.data_manager.scheduler import NUM_TRAINING_SEEDS
 from jaxlab.rl.data_manager.schema import PoolEntry
 from jaxlab.rl.data_manager.store import Store
@@ -38,9 +40,7 @@ from jaxlab.rl.env_cluster.local_rollout import collect_demonstrations
 from jaxlab.rl.envs.api import has_expert
 from jaxlab.rl.policies.api import Policy
 from jaxlab.rl.rollout_service.weight_store import delete_weights
-from jaxlab.rl.training.contrast_copies import Contrasts
 from jaxlab.rl.training.publisher import Publisher
-from jaxlab.rl.training.reworded_copies import reword_episode
 from jaxlab.rl.training.update import (
     cloning_updates,
     full_params,
@@ -87,6 +87,12 @@ def run_behavior_cloning(
     entries = demonstrations.list_human(store, run.envs.tasks)
     tasks = (run.cloning.tasks or run.envs.tasks) + run.cloning.oversample_tasks
     tasks = broadcast_from_process_0(lambda: _find_expert_tasks(run, tasks, entries))
+    code = broadcast_from_process_0(lambda: _hash_code(run.envs.id))
+    keys = _cache_keys(run, tasks, [entry.sha256 for entry in entries])
+    expert = Path(run.out, FOLDER, f"expert-{keys[0]}{code}")
+    state = Path(run.out, FOLDER, f"state-{keys[1]}{code}")
+    if code and jax.process_index() == 0:
+        _migrate_cache(store, expert, state, code)
     if tasks:
         send("trained", {"step": -run.cloning.updates - 1, "shown": 0, "expert": {}})
     offer = partial(_offer_weights, run, publisher or Publisher(run), send)
@@ -94,13 +100,13 @@ def run_behavior_cloning(
     demos = []
     is_first = jax.process_index() == 0
     if is_first and tasks:
-        demos = list(_collect(run, tasks, policy, store, send, stopped))
+        demos = list(_collect(run, tasks, policy, store, send, stopped, expert))
         store.record_problems(demos)
     check_agreement({}, "")  # a barrier that, unlike a collective, may take hours
     if broadcast_from_process_0(stopped):
         raise SystemExit
     if not is_first and tasks:  # these come from process 0's cache
-        demos = list(_collect(run, tasks, policy, store, send, lambda: False))
+        demos = list(_collect(run, tasks, policy, store, send, lambda: False, expert))
     successes = select_demonstrations(demos)
     if tasks and len(successes) < run.cloning.episodes:
         line = (
@@ -110,32 +116,13 @@ def run_behavior_cloning(
         )
         send("line", {"line": line})
     human = [store.load(entry) for entry in entries]
-    originals = successes + human
-    successes += [copy for x in successes for copy in reword_episode(x, run)]
-    human += [copy for x in human for copy in reword_episode(x, run)]
     successes += _repeat_to_match(human, successes)
-    if run.envs.features_version in DECLINING_VERSIONS:
-        successes += _derive_contrasts(run, originals, send)
     if not successes:
         raise UserError(
             f"the expert of {run.envs.id} solved none of its {len(demos)} episodes, so "
             "there is nothing to clone; inspect it with `jaxlab env check`"
         )
-    key = _cache_keys(run, tasks, [entry.sha256 for entry in entries])[1]
-    return _train(run, key, policy, params, successes, send, stopped, offer)
-
-
-def _derive_contrasts(
-    run: RLRun, demos: Sequence[Trajectory], send: SendFn
-) -> list[Trajectory]:
-    """Returns the copies from which a policy learns to decline; reports progress."""
-    contrasts = Contrasts(run, demos)
-    copies = []
-    for count, demo in enumerate(demos):
-        progress = {"derived": count, "demonstrations": len(demos)}
-        send("trained", {"step": -run.cloning.updates - 1, **progress})
-        copies += contrasts.derive(demo)
-    return copies
+    return _train(run, state, policy, params, successes, send, stopped, offer)
 
 
 def _find_expert_tasks(
@@ -179,6 +166,7 @@ def _collect(
     store: Store,
     send: SendFn,
     stopped: Callable[[], bool],
+    folder: Path,
 ) -> Iterator[Trajectory]:
     """Yields the expert's episodes and seeds the experience pool with successes."""
     config = run.cloning
@@ -202,7 +190,7 @@ def _collect(
             limit=run.envs.max_steps,
             max_seed=NUM_TRAINING_SEEDS,
             stopped=stopped,
-            folder=Path(run.out) / FOLDER / f"expert-{_cache_keys(run, tasks)[0]}",
+            folder=folder,
         )
         for count, demo in enumerate(demos, 1):
             solved[demo.task].append(demo.is_success)
@@ -220,7 +208,7 @@ def _collect(
 
 def _train(
     run: RLRun,
-    key: str,
+    folder: Path,
     policy: Policy,
     params: optax.Params,
     successes: Sequence[Trajectory],
@@ -230,7 +218,6 @@ def _train(
 ) -> optax.Params:
     first = 0
     last = run.cloning.updates
-    folder = Path(run.out) / FOLDER / f"state-{key}"
     with checkpoint.open_checkpoints(folder, keep_last=1, keep_best=0) as checkpoints:
 
         def resume(state: State) -> tuple[State, int]:
@@ -336,8 +323,48 @@ def _cache_keys(
     if tasks is not None and {*tasks} != {*(cloning.tasks or run.envs.tasks)}:
         expert += repr(list(tasks))
     state = expert + to_hashed_repr(cloning) + "".join(checksums)
-    state += str(run.objective.replay_rewordings or "")
     return _hash(expert), _hash(state)
+
+
+def _hash_code(env_id: str) -> str:
+    """Returns a suffix of the cache keys for the code of a user's environment.
+
+    That is its module, and the modules and packages beside it whose names occur in the
+    code. The suffix is empty if the id names no module that this Python can find.
+    """
+    module, colon, _ = env_id.partition(":")
+    spec = None
+    with contextlib.suppress(ImportError, ValueError):
+        spec = importlib.util.find_spec(module) if colon else None
+    if spec is None or not spec.has_location or module.startswith("jaxlab."):
+        return ""
+    pending = [Path(str(spec.origin))]
+    sources = {}
+    while pending:
+        path = pending.pop()
+        if path in sources:
+            continue
+        sources[path] = path.read_text(errors="replace")
+        words = set(re.findall(r"\w+", sources[path])) - {"jaxlab"}
+        pending += [x for x in path.parent.glob("*.py") if x.stem in words]
+        for package in path.parent.glob("*/__init__.py"):
+            if package.parent.name in words:
+                pending += package.parent.rglob("*.py")
+    return f"-{_hash(repr(sorted(sources.values())))}"
+
+
+def _migrate_cache(store: Store, expert: Path, state: Path, code: str) -> None:
+    """Adopts the folders of releases up to 0.9, whose names lack the suffix `code`.
+
+    If the expert's episodes are of other code, they leave the experience pool.
+    """
+    for folder in expert, state:
+        unkeyed = folder.with_name(folder.name.removesuffix(code))
+        if unkeyed.exists() and not folder.exists():
+            unkeyed.rename(folder)
+    if any(x != expert for x in expert.parent.glob("expert-*")):
+        entries = pool.list_entries(store)
+        pool.remove_entries(store, [x for x in entries if x.source == "oracle"])
 
 
 def _hash(text: str) -> str:

@@ -26,8 +26,6 @@ from jaxlab.rl.data_manager.trajectory import (
 )
 from jaxlab.rl.envs.elements import decode_page, hash_problem
 from jaxlab.rl.training.batching import encode_screens
-from jaxlab.rl.training.contrast_copies import Contrasts
-from jaxlab.rl.training.reworded_copies import reword_episode
 
 MIB = 2**20
 Encoder = Callable[[np.ndarray], Any]
@@ -43,7 +41,7 @@ class Success(NamedTuple):
     useful: np.ndarray
     """Indices of the steps to clone."""
     length: int
-    """The episode's number of steps, detours included; its copies follow in `steps`."""
+    """The episode's number of steps, detours included."""
 
     @property
     def nbytes(self) -> int:
@@ -76,8 +74,6 @@ class PoolCache:
         self._steps: list[list[tuple[Batch, int]]] = []
         """For each task, the steps to sample: an episode and an index in it."""
         self._evicted: list[PoolEntry] = []
-        self._demonstrations: list[PoolEntry] = []
-        self._contrasts = Contrasts(run, [])
 
     def refresh(self, encode: Encoder | None = None) -> None:
         """Admits the successes that were stored since the last call, and evicts."""
@@ -88,8 +84,6 @@ class PoolCache:
         for entry in entries:
             by_task[entry.task].append(entry)
 
-        contrasts = self._prepare_contrasts(entries)
-
         def load(entry: PoolEntry) -> Success | None:
             if entry.id in cached:
                 return cached[entry.id]
@@ -97,11 +91,7 @@ class PoolCache:
             # The pools of older releases also hold episodes with partial reward.
             if not trajectory.is_success:
                 return None
-            copies = reword_episode(trajectory, self.run)
-            derived = contrasts.derive(trajectory)
-            return prepare_success(
-                entry, trajectory, self.history_length, encode, copies, derived
-            )
+            return prepare_success(entry, trajectory, self.history_length, encode)
 
         tasks = self.run.envs.tasks
         capacity = self.run.objective.replay_mib * MIB / len(tasks)
@@ -116,14 +106,6 @@ class PoolCache:
         held = {x.entry.id for kept in self.successes.values() for x in kept}
         own = [x for x in entries if x.source == "self" and x.task in tasks]
         self._evicted = [x for x in own if x.id not in held]
-
-    def _prepare_contrasts(self, entries: Sequence[PoolEntry]) -> Contrasts:
-        demos = [x for x in entries if x.source != "self" and self.run.envs.decline]
-        demos = [x._replace(injected=0) for x in demos]
-        if demos != self._demonstrations:
-            self._demonstrations = demos
-            self._contrasts = Contrasts(self.run, [self.store.load(x) for x in demos])
-        return self._contrasts
 
     def _list_readable(self, cached: dict[int, Success]) -> list[PoolEntry]:
         # Only now is it certain that no other process still reads the evicted ones.
@@ -168,22 +150,18 @@ def prepare_success(
     trajectory: Trajectory,
     history_length: int,
     encode: Encoder | None,
-    copies: Sequence[Trajectory] = (),
-    derived: Sequence[Trajectory] = (),
 ) -> Success:
-    """Collates an episode and its copies, and finds the steps to clone.
+    """Collates an episode, and finds the steps to clone.
 
     Args:
         entry: the episode's entry in the store.
         trajectory: the episode. If the policy produced it, its detours are not cloned.
         history_length: the number of screenshots that the policy sees.
         encode: replaces the screenshots by their features; None: they are kept.
-        copies: reworded copies, of which the same steps are cloned as of the episode.
-        derived: copies from `contrast_copies`, of which all steps are cloned.
     """
     # The policy is cloned at temperature 1, whatever it was sampled at.
-    untempered = [x._replace(temperature=None) for x in (trajectory, *copies, *derived)]
-    steps = collate([untempered], 0, screens=history_length)
+    untempered = trajectory._replace(temperature=None)
+    steps = collate([[untempered]], 0, screens=history_length)
     if encode is not None:
         steps = encode_screens(steps, encode)
     useful = np.arange(trajectory.length)
@@ -191,9 +169,6 @@ def prepare_success(
         pages = [decode_page(trajectory.text_at(step)) for step in useful.tolist()]
         useful = useful[~find_detours(pages)]
     problem = hash_problem(trajectory.text, trajectory.images[0])
-    starts = trajectory.length * np.arange(1 + len(copies))
-    rest = np.arange(starts[-1] + trajectory.length, len(steps.tokens))
-    useful = np.append(np.add.outer(starts, useful), rest)
     return Success(entry, problem, steps, useful, trajectory.length)
 
 

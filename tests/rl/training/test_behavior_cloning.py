@@ -1,6 +1,7 @@
 """Tests of behavior cloning: resuming, cache keys and a failing expert."""
 
 import dataclasses
+import sys
 
 import chex
 import jax
@@ -97,6 +98,53 @@ def test_cache_keys_depend_only_on_relevant_fields(tmp_path):
     assert (
         behavior_cloning._cache_keys(dataclasses.replace(run, envs=other))[0] != keys[0]
     )
+
+
+OWN_ENV = """
+import own_rules
+from jaxlab.rl.envs.pix.env import PixEnv
+
+def make():
+    return PixEnv("color")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "change, resumes",
+    [("own_env.py", False), ("own_rules.py", False), ("notes.py", True), ("0.9", True)],
+)
+def test_cloning_starts_over_if_the_environments_code_has_changed(
+    change, resumes, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(behavior_cloning, "REPORT_INTERVAL_S", 0.0)
+    monkeypatch.setattr(behavior_cloning, "LOG_EVERY", 1)
+    (tmp_path / "own_env.py").write_text(OWN_ENV)
+    (tmp_path / "own_rules.py").touch()
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.delitem(sys.modules, "own_env", raising=False)
+    run = tiny(tmp_path / "run")
+    run = dataclasses.replace(
+        run, envs=dataclasses.replace(run.envs, id="own_env:make")
+    )
+    with pytest.raises(SystemExit):
+        run_cloning(run, 1 + 50 + 1 + 5)
+    if change == "0.9":  # its folders' names had no hash of the code
+        for folder in list((tmp_path / "run/imitation").iterdir()):
+            folder.rename(folder.with_name(folder.name.rpartition("-")[0]))
+    else:
+        with (tmp_path / change).open("a") as file:
+            file.write("LIMIT = 2\n")
+    stale = example(1, task="earlier", reward=1.0)._replace(source="oracle")
+    with Store(run.out) as store:
+        store.add_experience(stale)
+    _, recorder = run_cloning(run)
+    [resumed_at] = [body["step"] for _, body in recorder.messages if "resumed" in body]
+    assert resumed_at == -13 + 5 * resumes
+    assert len(list(tmp_path.glob("run/imitation/expert-*"))) == 2 - resumes
+    with Store(run.out) as store:
+        assert store.experience("color")
+        assert bool(store.experience("earlier")) == resumes
 
 
 def test_failing_expert_is_reported(tmp_path, monkeypatch):

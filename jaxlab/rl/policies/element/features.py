@@ -28,7 +28,7 @@ import functools
 import threading
 import zlib
 from collections.abc import Iterable, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import gymnasium
 import numpy as np
@@ -75,7 +75,6 @@ HINT_BUCKETS = 48
 MAX_COUNT = 8
 """Numbers of earlier actions are told apart up to this one."""
 CACHE_SIZE = 2**14
-INSTRUCTION_CACHE_SIZE = 2**12
 ROLES = ("button", "link", "textbox", "searchbox", "spinbutton", "checkbox", "radio")
 ROLES += ("combobox", "listbox", "option", "tab", "menuitem", "switch", "key")
 _NO_ELEMENT = Element(-1, "", "")
@@ -111,19 +110,6 @@ class PageFeatures(gymnasium.ObservationWrapper):
         return observation | {"instruction": inputs}
 
 
-class _Analysis(NamedTuple):
-    """The parts of a page's encoding that need no embeddings."""
-
-    actions: list[ElementAction]
-    comparisons: list[Comparison]
-    mentioned: set[int]
-    typed: set[int]
-    request: str
-    has_fields: bool
-    texts: list[str]
-    """Those that must be embedded."""
-
-
 class PageEncoder:
     """Computes inputs, and caches the embeddings and features that pages share."""
 
@@ -137,25 +123,10 @@ class PageEncoder:
         self._embeddings: dict[str, np.ndarray] = {}
         self._look_cached = functools.lru_cache(CACHE_SIZE)(self._describe_look)
         self._describe_cached = functools.lru_cache(CACHE_SIZE)(self._describe_action)
-        self._words: dict[str, tuple[np.ndarray, np.ndarray]] = {}
+        self._read_cached = functools.lru_cache(2**12)(self._read_words)
 
     def encode(self, page: Page, max_actions: int) -> np.ndarray:
         """Returns a page's input, int32 [`table.count_entries`]."""
-        return self.encode_each([page], max_actions)[0]
-
-    def encode_each(self, pages: Sequence[Page], max_actions: int) -> list[np.ndarray]:
-        """Like `encode`; the text encoder is several times faster on a batch."""
-        analyses = [self._analyze(page, max_actions) for page in pages]
-        self._embed_missing(text for x in analyses for text in x.texts)
-        self._read_missing(
-            page.instruction
-            for page, analysis in zip(pages, analyses, strict=True)
-            if analysis.has_fields or self._version > 2
-        )
-        pairs = zip(pages, analyses, strict=True)
-        return [self._write_page(*pair, max_actions) for pair in pairs]
-
-    def _analyze(self, page: Page, max_actions: int) -> _Analysis:
         words = split_instruction(page.instruction)
         comparisons = compare_elements(page.instruction, page.elements)
         mentioned = {index for x in comparisons for index in x.mention}
@@ -167,18 +138,11 @@ class PageEncoder:
         texts = [request, *(past.name for past in page.history)]
         texts += [_choose_label(element) for element in elements]
         texts += [word.text for word in words if has_fields]
-        return _Analysis(
-            actions, comparisons, mentioned, typed, request, has_fields, texts
-        )
-
-    def _write_page(
-        self, page: Page, analysis: _Analysis, max_actions: int
-    ) -> np.ndarray:
-        actions, comparisons, mentioned, typed, request, has_fields, _ = analysis
+        self._embed_missing(texts)
         inputs = np.zeros(table.count_entries(max_actions, self._version), np.int32)
         rows = table.split_rows(inputs, self._version)
         table.write_features(rows.page, 0, self._describe_page(page, request)[None])
-        if has_fields and split_instruction(page.instruction):
+        if has_fields and words:
             self._write_words(rows.words, page, mentioned, typed)
         self._write_actions(rows.actions, page, request, actions, comparisons)
         if self._version == 2:
@@ -211,7 +175,7 @@ class PageEncoder:
         first = table.ACTION_INTEGERS + table.ACTION_FEATURES[2] // 4
         table.write_features(rows.actions, first, table.quantize(features))
         if words := split_instruction(page.instruction):
-            _, static = self._words[page.instruction]
+            _, static = self._read_cached(page.instruction)
             named = table.quantize(naming.describe_named_words(len(words), namings))
             table.write_features(rows.request, 0, np.concatenate([static, named], 1))
 
@@ -269,7 +233,7 @@ class PageEncoder:
             )
             for index, word in enumerate(words)
         ]
-        static, _ = self._words[page.instruction]
+        static, _ = self._read_cached(page.instruction)
         features = np.concatenate([static, table.quantize(on_page)], axis=1)
         table.write_features(rows, table.WORD_INTEGERS, features)
         rows[: len(words), :2] = [(word.start, word.end) for word in words]
@@ -277,27 +241,19 @@ class PageEncoder:
             span = find_span(page, value)
             row[2] = table.encode_span(*span) if span else 0
 
-    def _read_missing(self, instructions: Iterable[str]) -> None:
-        """Computes and caches the word features of instructions not yet cached.
+    def _read_words(self, instruction: str) -> tuple[np.ndarray, np.ndarray]:
+        """Returns the features in `Rows.words` and `Rows.request` of an instruction.
 
-        These are the features in `Rows.words` and `Rows.request` that depend only on
-        the instruction, and not on the page.
+        These are the ones that do not depend on the page.
         """
-        if len(self._words) > INSTRUCTION_CACHE_SIZE:
-            self._words = {}
-        missing = sorted(set(instructions) - self._words.keys())
-        split = {x: words for x in missing if (words := split_instruction(x))}
-        if not split:
-            return
-        texts = [list(map(self._spell_word, words)) for words in split.values()]
+        words = split_instruction(instruction)
         depth = WORD_DEPTH if self._version > 2 else 1.0
-        embeddings = self._model.embed_words_of_each(texts, depth)
-        for (instruction, words), x_wd in zip(split.items(), embeddings, strict=True):
-            described = describe_words(words)
-            self._words[instruction] = (
-                table.quantize(described, WORD_GAIN * (x_wd @ self._to_word)),
-                table.quantize(described, REQUEST_GAIN * self._fit_request(x_wd)),
-            )
+        x_wd = self._model.embed_words([self._spell_word(x) for x in words], depth)
+        described = describe_words(words)
+        return (
+            table.quantize(described, WORD_GAIN * (x_wd @ self._to_word)),
+            table.quantize(described, REQUEST_GAIN * self._fit_request(x_wd)),
+        )
 
     def _spell_word(self, word: Word) -> str:
         """Returns the text that the encoder reads in place of a word."""

@@ -59,32 +59,21 @@ class SentenceEncoder:
         bounds = np.cumsum([0, *map(len, ids)])
         return scale_to_unit(np.add.reduceat(self._encode(ids), bounds[:-1]))
 
-    def embed_words_of_each(
-        self, texts: Sequence[Sequence[str]], depth: float = 1.0
-    ) -> list[np.ndarray]:
-        """Returns the embeddings of each text's words in context, float32 [n, d].
+    def embed_words(self, words: Sequence[str], depth: float = 1.0) -> np.ndarray:
+        """Returns the embeddings of a text's words in context, float32 [n, d].
 
         Their norm is 1, or 0 for empty words and those past the model's length.
         `depth` is the fraction of the model's layers to apply.
         """
         limit = self.config["max_position_embeddings"] - 2
         first, last = self.tokenizer.encode("", add_special_tokens=True).ids
-        ids = []
-        owners = []
-        for words in texts:
-            pieces = self.tokenizer.encode_batch(list(words), add_special_tokens=False)
-            tokens = [token for piece in pieces for token in piece.ids]
-            ids.append([first, *tokens[:limit], last])
-            owners.append([i for i, piece in enumerate(pieces) for _ in piece.ids])
-        states = np.split(
-            self._encode(ids, depth), np.cumsum([len(x) for x in ids[:-1]], dtype=int)
-        )
-        embeddings = []
-        for words, owners_t, x_td in zip(texts, owners, states, strict=True):
-            sums = np.zeros((len(words), x_td.shape[1]), np.float32)
-            np.add.at(sums, np.array(owners_t[:limit], int), x_td[1:-1])
-            embeddings.append(scale_to_unit(sums))
-        return embeddings
+        pieces = self.tokenizer.encode_batch(list(words), add_special_tokens=False)
+        tokens = [token for piece in pieces for token in piece.ids]
+        owners_t = [i for i, piece in enumerate(pieces) for _ in piece.ids]
+        x_td = self._encode([[first, *tokens[:limit], last]], depth)
+        sums = np.zeros((len(words), x_td.shape[1]), np.float32)
+        np.add.at(sums, np.array(owners_t[:limit], int), x_td[1:-1])
+        return scale_to_unit(sums)
 
     def _encode(self, ids: Sequence[Sequence[int]], depth: float = 1.0) -> np.ndarray:
         """Returns the hidden states of several texts' tokens, concatenated."""
@@ -178,11 +167,9 @@ class TrigramEncoder:
                 counts[zlib.crc32(trigram) % len(counts)] += 1
         return scale_to_unit(counts_nd)
 
-    def embed_words_of_each(
-        self, texts: Sequence[Sequence[str]], depth: float = 1.0
-    ) -> list[np.ndarray]:
-        """Like `SentenceEncoder.embed_words_of_each`, but without context."""
-        return [self.embed(words) for words in texts]
+    def embed_words(self, words: Sequence[str], depth: float = 1.0) -> np.ndarray:
+        """Like `SentenceEncoder.embed_words`, but without context."""
+        return self.embed(words)
 
 
 def load_encoder(model: str | None) -> SentenceEncoder | TrigramEncoder:
