@@ -409,7 +409,7 @@ class MainLoop:
         self.stats.record_progress(body)
         if self._live is None and self.stats.progress.current != phase:
             self._log_status()
-        if "shown" in body or "derived" in body:
+        if "shown" in body:
             return
         if "imitation" in body:
             values = {f"imitation/{k}": v for k, v in body["imitation"].items()}

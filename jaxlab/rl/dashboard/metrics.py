@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from jaxlab.rl.config import DECLINING_VERSIONS, Envs, RLRun
+from jaxlab.rl.config import Envs, RLRun
 from jaxlab.rl.data_manager import queries
 from jaxlab.rl.data_manager.database import Database
 from jaxlab.rl.data_manager.queries import DROP_REASONS
@@ -21,7 +21,6 @@ from jaxlab.rl.envs.web.app import GIVE_UP_REWARD
 from jaxlab.rl.runtime.coordinator import Coordinator
 from jaxlab.rl.runtime.progress import (
     CLONING,
-    DERIVING,
     EXPERT,
     LEARNING,
     START,
@@ -55,12 +54,10 @@ class RunStats:
         self.stored = self.consumed = self.injected = 0
         self.env_steps = 0
         cloning = run.cloning
-        derives = cloning.updates and run.envs.features_version in DECLINING_VERSIONS
         self.progress = ProgressTracker(
             {
                 START: run.envs.hosts * run.envs.slots + run.rollout.workers,
                 EXPERT: cloning.episodes if cloning.updates else 0,
-                DERIVING: max(cloning.episodes, 1) if derives else 0,
                 CLONING: cloning.updates,
                 LEARNING: run.max_env_steps or run.steps,
             }
@@ -121,9 +118,6 @@ class RunStats:
         if "shown" in body:
             self.expert = body["expert"]
             self.progress.update(EXPERT, body["shown"], now)
-        elif "derived" in body:
-            self.progress.totals[DERIVING] = body["demonstrations"]
-            self.progress.update(DERIVING, body["derived"], now)
         elif step < 0:
             self.loss = body.get("imitation", {}).get("loss", self.loss)
             self.progress.update(CLONING, step + self.run.cloning.updates + 1, now)
@@ -395,7 +389,7 @@ def format_status(coordinator: Coordinator, stats: RunStats) -> str:
     phase = next(p for p in stats.progress.phases(time.monotonic()) if p.now)
     if phase.name == EXPERT:
         return f"{format_phase(phase)}; expert success: {format_success(stats.expert)}"
-    if phase.name in (START, DERIVING):
+    if phase.name == START:
         return format_phase(phase)
     success = _format_run_success(coordinator, stats)
     counts_steps = phase.name == LEARNING and stats.run.max_env_steps

@@ -8,7 +8,6 @@ from jaxlab.system.durations import format_seconds
 
 START = "startup"
 EXPERT = "expert demonstrations"
-DERIVING = "deriving instructions to decline"
 CLONING = "behavior cloning"
 LEARNING = "reinforcement learning"
 EVALUATION = "evaluation"

@@ -27,7 +27,14 @@ from jaxlab.rl.data_manager.eval_rollouts import (
 )
 from jaxlab.rl.data_manager.trajectory import Trajectory
 from jaxlab.rl.runtime.coordinator import Coordinator
-from jaxlab.rl.runtime.progress import ProgressTracker, format_phase
+from jaxlab.rl.runtime.progress import (
+    CLONING,
+    EXPERT,
+    LEARNING,
+    START,
+    ProgressTracker,
+    format_phase,
+)
 from jaxlab.system import logs
 from tests.rl.support.store import add_done
 
@@ -99,8 +106,8 @@ def test_phases_before_cloning_show_their_own_progress():
     coordinator = mock.Mock(spec=Coordinator)
     stats.record_progress({"step": -10, "shown": 4, "expert": {"a": 0.75}})
     assert format_status(coordinator, stats).endswith("4 of 4; expert success: a 0.75")
-    stats.record_progress({"step": -10, "derived": 1, "demonstrations": 3})
-    assert format_status(coordinator, stats).endswith("to decline: 1 of 3")
+    names = [phase.name for phase in stats.progress.phases(0.0)]
+    assert names == [START, EXPERT, CLONING, LEARNING]
 
 
 def test_run_without_reward_gets_a_hint():
