@@ -9,11 +9,7 @@ from gymnasium.envs.registration import register
 
 __getattr__, __dir__, __all__ = lazy.attach_stub(__name__, __file__)
 
-register(
-    "jaxlab/Pix-v0",
-    "jaxlab.rl.envs.pix.env:PixEnv",
-    vector_entry_point="jaxlab.rl.envs.pix.env:PixVectorEnv",
-)
+register("jaxlab/Pix-v0", "jaxlab.rl.envs.pix.env:PixEnv")
 register("jaxlab/MiniWoB-v0", "jaxlab.rl.envs.web.miniwob:MiniWoBEnv")
 register("jaxlab/Farama-v0", "jaxlab.rl.envs.web.adapters:FaramaEnv")
 register("jaxlab/BrowserGym-v0", "jaxlab.rl.envs.web.adapters:BrowserGymEnv")

@@ -13,7 +13,6 @@ import numpy as np
 import pytest
 from gymnasium.envs.registration import EnvSpec
 from gymnasium.utils.env_checker import check_env
-from gymnasium.vector import SyncVectorEnv
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -32,7 +31,6 @@ from jaxlab.rl.envs.api import (
 from jaxlab.rl.envs.pix.env import (
     Episode,
     PixEnv,
-    PixVectorEnv,
     next_action,
     render_episode,
     start_episode,
@@ -928,42 +926,11 @@ def assert_valid_state(episode: Episode) -> None:
 # -------------------------------------------------------------- vector environment
 
 
-def test_vector_env_matches_sync_vector_env():
-    tasks = ["click", "form", "load", "order"]
-    ours = PixVectorEnv(6, tasks)
-    theirs = SyncVectorEnv(
-        [lambda i=i: PixEnv(tasks[i % 4]) for i in range(6)]  # type: ignore[misc]
-    )
-    assert ours.observation_space == theirs.observation_space
-    assert ours.action_space == theirs.action_space
-    ours.action_space.seed(0)
-    pairs = [(ours.reset(seed=9), theirs.reset(seed=9))]
-    for step in range(40):
-        actions = ours.oracle_actions(Random(step))
-        if step % 5 == 0:
-            actions = ours.action_space.sample()
-        pairs.append((ours.step(actions), theirs.step(actions)))
-    solved = 0
-    for (mine, *rest, info), (other, *others, other_info) in pairs:
-        assert observations_equal(mine, other)
-        for a, b in zip(rest, others, strict=True):
-            assert np.array_equal(a, b) and a.dtype == b.dtype
-        assert info.keys() == other_info.keys()
-        for name in info:
-            assert np.array_equal(info[name], other_info[name])
-        solved += int(info["success"].sum())
-    assert solved > 10
-    assert not np.shares_memory(pairs[-1][0][0]["image"], pairs[-2][0][0]["image"])
-
-
-def test_make_vec_returns_the_vector_env():
+def test_make_vec_batches_the_episodes():
     many = gymnasium.make_vec("jaxlab/Pix-v0", num_envs=3, task="check")
-    assert isinstance(many, PixVectorEnv)
     observation, _ = many.reset(seed=[4, None, 6])
     assert observation["image"].shape == (3, SIZE, SIZE, 3)
     assert np.array_equal(
         observation["image"][2], render_episode(start_episode("check", 6))
     )
-    with pytest.raises(ValueError, match="2 seeds for 3"):
-        many.reset(seed=[1, 2])
     many.close()

@@ -7,17 +7,15 @@ subgoals are met and nothing else has changed; otherwise 0.
 `start_episode`, `step_episode` and `next_action` are the same without gymnasium.
 """
 
-import difflib
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
 from random import Random
 from typing import Any
 
 import gymnasium
 import numpy as np
-from gymnasium.vector import AutoresetMode
-from gymnasium.vector.utils import batch_space
 
+from jaxlab.errors import suggest_name
 from jaxlab.rl.envs.api import (
     Action,
     Kind,
@@ -83,9 +81,8 @@ def start_episode(
     policy succeeds at a rate of 1 / `Task.goals`. `limit` overrides the step limit.
     """
     if task not in TASKS:
-        names = difflib.get_close_matches(task, TASKS, 1)
-        hint = f"did you mean {names[0]!r}?" if names else "one of " + ", ".join(TASKS)
-        raise ValueError(f"no task {task!r} in jaxlab/Pix-v0; {hint}")
+        hint = suggest_name(task, TASKS) or "; one of " + ", ".join(TASKS)
+        raise ValueError(f"no task {task!r} in jaxlab/Pix-v0{hint}")
     name = f"{task}/{seed}"
     generator = TASKS[task]
     layout_rng = Random(f"{name}/screen")
@@ -212,7 +209,10 @@ class PixEnv(gymnasium.Env[dict[str, Any], dict[str, Any]]):
         self.shuffled = shuffled
         self.max_steps = max_steps
         self.render_mode = render_mode
-        self.observation_space, self.action_space = _make_spaces()
+        self.observation_space = observation_space(
+            SIZE, SIZE, len(VOCABULARY), INSTRUCTION_WORDS, INSTRUCTION_CHARACTERS
+        )
+        self.action_space = action_space(len(VOCABULARY))
         self._pointer: tuple[float, float] | None = None
         start_episode(task, 0)  # fail early on an unknown task
 
@@ -223,40 +223,6 @@ class PixEnv(gymnasium.Env[dict[str, Any], dict[str, Any]]):
 
         Raises ValueError if the task is unknown, or an option is not task or shuffled.
         """
-        self._start_episode(seed, options)
-        return self._observation(render_episode(self.episode)), self._info(False)
-
-    def step(
-        self, action: Mapping[str, Any]
-    ) -> tuple[dict[str, Any], float, bool, bool, dict[str, Any]]:
-        """Applies an action.
-
-        Raises:
-            ValueError: if the action is invalid; the message names the entry.
-            gymnasium.error.ResetNeeded: if the episode is over.
-        """
-        reward, terminated, truncated, info = self._apply_action(action)
-        observation = self._observation(render_episode(self.episode))
-        return observation, reward, terminated, truncated, info
-
-    def oracle_action(self, rng: Random | None = None) -> dict[str, Any] | None:
-        """Returns the expert's action as a dict; see `next_action`."""
-        action = next_action(self.episode, rng)
-        return None if action is None else action.to_dict()
-
-    def render(self) -> Any:
-        """Returns uint8 [432, 384, 3] or text, depending on `render_mode`."""
-        if self.render_mode == "rgb_array":
-            text = self.episode.instructed_goal.text
-            return upscale_frame(render_episode(self.episode), text, self._pointer)
-        if self.render_mode == "ansi":
-            text = self.episode.instructed_goal.text
-            return f"{text}\n{describe_screen(self.episode.screen)}\n"
-        return None
-
-    def _start_episode(
-        self, seed: int | None, options: Mapping[str, Any] | None
-    ) -> None:
         super().reset(seed=seed)
         options = options or {}
         unknown = set(options) - {"task", "shuffled"}
@@ -273,19 +239,43 @@ class PixEnv(gymnasium.Env[dict[str, Any], dict[str, Any]]):
         )
         self.task = self.episode.task
         self._pointer = None
+        return self._observation(), self._info(False)
 
-    def _apply_action(
+    def step(
         self, action: Mapping[str, Any]
-    ) -> tuple[float, bool, bool, dict[str, Any]]:
+    ) -> tuple[dict[str, Any], float, bool, bool, dict[str, Any]]:
+        """Applies an action.
+
+        Raises:
+            ValueError: if the action is invalid; the message names the entry.
+            gymnasium.error.ResetNeeded: if the episode is over.
+        """
         parsed, clipped = parse_action(action, len(VOCABULARY))
         reward = step_episode(self.episode, parsed)
         uses_pointer = parsed.kind <= Kind.DRAG or parsed.kind in _SCROLLS
         self._pointer = parsed.xy if uses_pointer else None
         outcome = self.episode.outcome
         terminated = outcome in ("solved", "failed")
-        return reward, terminated, outcome == "limit", self._info(clipped)
+        truncated = outcome == "limit"
+        return self._observation(), reward, terminated, truncated, self._info(clipped)
 
-    def _observation(self, image: np.ndarray) -> dict[str, Any]:
+    def oracle_action(self, rng: Random | None = None) -> dict[str, Any] | None:
+        """Returns the expert's action as a dict; see `next_action`."""
+        action = next_action(self.episode, rng)
+        return None if action is None else action.to_dict()
+
+    def render(self) -> Any:
+        """Returns uint8 [432, 384, 3] or text, depending on `render_mode`."""
+        if self.render_mode == "rgb_array":
+            text = self.episode.instructed_goal.text
+            return upscale_frame(render_episode(self.episode), text, self._pointer)
+        if self.render_mode == "ansi":
+            text = self.episode.instructed_goal.text
+            return f"{text}\n{describe_screen(self.episode.screen)}\n"
+        return None
+
+    def _observation(self) -> dict[str, Any]:
+        image = render_episode(self.episode)
         ids = self.episode.ids.copy()
         text = self.episode.instructed_goal.text
         return {"image": image, "instruction": ids, "text": text}
@@ -302,103 +292,3 @@ class PixEnv(gymnasium.Env[dict[str, Any], dict[str, Any]]):
 
 
 _SCROLLS = (Kind.SCROLL_UP, Kind.SCROLL_DOWN)
-
-
-def _make_spaces() -> tuple[gymnasium.Space, gymnasium.Space]:
-    vocab_size = len(VOCABULARY)
-    observations = observation_space(
-        SIZE, SIZE, vocab_size, INSTRUCTION_WORDS, INSTRUCTION_CHARACTERS
-    )
-    return observations, action_space(vocab_size)
-
-
-class PixVectorEnv(gymnasium.vector.VectorEnv):
-    """A vectorized `PixEnv` that renders all screens into one array.
-
-    Its results equal those of `gymnasium.vector.SyncVectorEnv`: a finished episode is
-    reset on the next step, whose action is ignored. `task` is one name, or a sequence
-    that is assigned round-robin; `max_steps` and `shuffled` are as in `PixEnv`.
-    """
-
-    metadata = {"render_modes": [], "autoreset_mode": AutoresetMode.NEXT_STEP}
-    vocabulary = VOCABULARY
-
-    def __init__(
-        self,
-        num_envs: int = 1,
-        task: str | Sequence[str] = "click",
-        *,
-        max_steps: int | None = None,
-        shuffled: bool = False,
-    ) -> None:
-        tasks = (task,) if isinstance(task, str) else tuple(task)
-        self.num_envs = num_envs
-        self.envs = [
-            PixEnv(tasks[i % len(tasks)], max_steps=max_steps, shuffled=shuffled)
-            for i in range(num_envs)
-        ]
-        self.single_observation_space, self.single_action_space = _make_spaces()
-        self.observation_space = batch_space(self.single_observation_space, num_envs)
-        self.action_space = batch_space(self.single_action_space, num_envs)
-
-    def reset(
-        self,
-        *,
-        seed: int | Sequence[int | None] | None = None,
-        options: dict[str, Any] | None = None,
-    ) -> tuple[dict[str, Any], dict[str, Any]]:
-        """Resets all environments; an int seeds them with seed, seed + 1, ..."""
-        if seed is None or isinstance(seed, int):
-            first = seed
-            seed = [None if first is None else first + i for i in range(self.num_envs)]
-        if len(seed) != self.num_envs:
-            raise ValueError(f"{len(seed)} seeds for {self.num_envs} environments")
-        for env, env_seed in zip(self.envs, seed, strict=True):
-            env._start_episode(env_seed, options)
-        return self._observations(), self._infos([e._info(False) for e in self.envs])
-
-    def step(
-        self, actions: Mapping[str, Any]
-    ) -> tuple[dict[str, Any], np.ndarray, np.ndarray, np.ndarray, dict[str, Any]]:
-        """Applies a batch of actions, whose entries are stacked along axis 0."""
-        names = tuple(actions)
-        rewards = np.zeros(self.num_envs)
-        terminated, truncated = (np.zeros(self.num_envs, bool) for _ in range(2))
-        infos = []
-        columns = [np.asarray(actions[name]).tolist() for name in names]
-        for i, row in enumerate(zip(*columns, strict=True)):
-            env = self.envs[i]
-            if env.episode.outcome:
-                env._start_episode(None, None)
-                info = env._info(False)
-            else:
-                result = env._apply_action(dict(zip(names, row, strict=True)))
-                rewards[i], terminated[i], truncated[i], info = result
-            infos.append(info)
-        return self._observations(), rewards, terminated, truncated, self._infos(infos)
-
-    def oracle_actions(self, rng: Random | None = None) -> dict[str, np.ndarray]:
-        """Returns the expert's batched actions; WAIT where it has none."""
-        actions = [next_action(e.episode, rng) or Action(Kind.WAIT) for e in self.envs]
-        dicts = [action.to_dict() for action in actions]
-        return {name: np.stack([a[name] for a in dicts]) for name in dicts[0]}
-
-    def _observations(self) -> dict[str, Any]:
-        episodes = [env.episode for env in self.envs]
-        images = np.empty((self.num_envs, SIZE, SIZE, 3), np.uint8)
-        for episode, image in zip(episodes, images, strict=True):
-            draw_screen(episode.screen, image)
-        return {
-            "image": images,
-            "instruction": np.stack([episode.ids for episode in episodes]),
-            "text": tuple(episode.instructed_goal.text for episode in episodes),
-        }
-
-    def _infos(self, infos: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-        """Batches the infos, with gymnasium's `_name` masks set to true."""
-        batched: dict[str, Any] = {}
-        for name, first in infos[0].items():
-            dtype = object if isinstance(first, str) else None
-            batched[name] = np.array([info[name] for info in infos], dtype)
-            batched[f"_{name}"] = np.ones(len(infos), bool)
-        return batched
