@@ -11,7 +11,7 @@ import time
 import uuid
 import zlib
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any
 
@@ -126,25 +126,19 @@ def new_keys(host: str = "127.0.0.1") -> Keys:
     return channel.generate_keys(f"tcp://{host}:{port}")
 
 
-@contextmanager
-def listen(keys: Keys) -> Iterator[Channel]:
+def listen(keys: Keys) -> AbstractContextManager[Channel]:
     """Opens the coordinator's end of the channel."""
-    with channel.listen(keys, CODEC) as endpoint:
-        yield endpoint
+    return channel.listen(keys, CODEC)
 
 
-@contextmanager
-def connect(keys: Keys) -> Iterator[Channel]:
+def connect(keys: Keys) -> AbstractContextManager[Channel]:
     """Opens a peer's end of the channel; `keys` need not hold the master secret."""
-    with channel.connect(keys, CODEC) as endpoint:
-        yield endpoint
+    return channel.connect(keys, CODEC)
 
 
-@contextmanager
-def connect_watched(keys: Keys) -> Iterator[channel.WatchedChannel]:
+def connect_watched(keys: Keys) -> AbstractContextManager[channel.WatchedChannel]:
     """Opens a peer's end that keeps its address when it reconnects."""
-    with channel.connect_watched(keys, uuid.uuid4().hex.encode(), CODEC) as endpoint:
-        yield endpoint
+    return channel.connect_watched(keys, uuid.uuid4().hex.encode(), CODEC)
 
 
 def heartbeat_ticks(channel: Channel) -> Iterator[None]:

@@ -16,7 +16,7 @@ import sqlite3
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, ParamSpec, TypeVar, cast
+from typing import Any, cast
 
 from jaxlab.errors import UserError, format_missing_extra
 from jaxlab.redaction import (
@@ -31,8 +31,6 @@ from jaxlab.system import logs
 logger = logs.get_logger(__name__)
 
 Row = tuple[Any, ...]
-P = ParamSpec("P")
-T = TypeVar("T")
 
 RETRY_TIMEOUT_S = 600.0
 """Time to wait for a lost server; a failover takes a minute or two."""
@@ -112,7 +110,7 @@ class Database:
         finally:
             self._current = None
 
-    def retry(self, work: Callable[[], T]) -> T:
+    def retry[T](self, work: Callable[[], T]) -> T:
         """Calls `work`, retrying with backoff while the server is unavailable.
 
         `work` must have no side effects outside one transaction. Inside a transaction

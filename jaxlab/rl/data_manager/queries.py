@@ -24,18 +24,10 @@ def latest_version(database: Database) -> ModelVersion | None:
 
 def task_stats(database: Database, task: str, window: int = 64) -> TaskStats:
     """Returns a task's recent rewards and the length of its longest success."""
-    rows = database.query(
-        f"SELECT CASE WHEN {IS_SUCCESS} THEN 1.0 ELSE reward END, cap_truncated"
-        f" FROM trajectory WHERE task = ? AND {BY_POLICY}"
-        " ORDER BY rollout DESC LIMIT ?",
-        *(task, window),
-    )[::-1]
+    results = recent_results(database, task, window)
+    rewards = [1.0 if is_success else reward for reward, is_success in results]
     longest = database.query("SELECT longest FROM task WHERE task = ?", task)
-    return TaskStats(
-        [row[0] for row in rows],
-        [bool(row[1]) for row in rows],
-        longest[0][0] if longest else None,
-    )
+    return TaskStats(rewards, longest[0][0] if longest else None)
 
 
 def group_successes(database: Database, group: int) -> list[bool]:

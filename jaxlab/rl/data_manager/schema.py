@@ -142,6 +142,5 @@ class TaskStats(NamedTuple):
 
     rewards: list[float]
     """1 for every success, also for one that the environment flagged at less."""
-    cap_truncated: list[bool]
     longest: int | None
     """Length of the longest success, in steps."""

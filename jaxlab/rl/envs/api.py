@@ -262,23 +262,6 @@ def supports_done(env: gymnasium.Env) -> bool:
     return kinds is not None and kinds.contains(np.int64(Kind.DONE))
 
 
-def score_truncated_episode(env: gymnasium.Env) -> float:
-    """Sends `Kind.DONE` to score a truncated episode; returns 0 if unsupported."""
-    return _end_episode(env, {})[0]
-
-
-def _end_episode(
-    env: gymnasium.Env, info: Mapping[str, Any]
-) -> tuple[float, Mapping[str, Any]]:
-    if not supports_done(env):
-        return 0.0, info
-    action = Action(Kind.DONE).to_dict()
-    if getattr(env.unwrapped, "reads_at_limit", False):
-        action["at_limit"] = True
-    _, reward, _, _, info = env.step(action)
-    return float(reward), info
-
-
 def score_episode(
     env: gymnasium.Env, episode_return: float, info: Mapping[str, Any], ended: bool
 ) -> tuple[float, Mapping[str, Any]]:
@@ -292,9 +275,12 @@ def score_episode(
     contradicts it: a reward of 0 with a flagged success, or of 1 with a flagged
     failure.
     """
-    if not ended:
-        last_reward, info = _end_episode(env, info)
-        episode_return += last_reward
+    if not ended and supports_done(env):
+        action = Action(Kind.DONE).to_dict()
+        if getattr(env.unwrapped, "reads_at_limit", False):
+            action["at_limit"] = True
+        _, last_reward, _, _, info = env.step(action)
+        episode_return += float(last_reward)
     reward = clip_return(episode_return)
     flag = find_number(SUCCESS_KEYS, info)
     if flag is not None and reward == float(flag < 1):

@@ -8,7 +8,6 @@ import gymnasium
 import numpy as np
 
 from jaxlab.rl.envs.api import (
-    KEYS,
     Action,
     Kind,
     action_space,
@@ -155,7 +154,6 @@ class BrowserEnv(gymnasium.Env[dict[str, Any], dict[str, Any]]):
 
 KEYSYMS = ("Return", "Tab", "Escape", "BackSpace", "Up", "Down", "Left", "Right")
 """The keysyms of `api.KEYS`, in the same order."""
-_KEYS = dict(zip(KEYS, KEYSYMS, strict=True))
 
 
 class ImageGesture(NamedTuple):
@@ -238,7 +236,7 @@ def action_to_gesture(
         case Kind.TYPE | Kind.TYPE_FIELD:
             return Type(text_to_type(action, extract_fields(text), vocabulary))
         case Kind.KEY:
-            return Press((_KEYS[KEYS[action.key]],))
+            return Press((KEYSYMS[action.key],))
         case Kind.SCROLL_UP | Kind.SCROLL_DOWN:
             return Scroll(at, down=3 if action.kind is Kind.SCROLL_DOWN else -3)
         case Kind.DONE:

@@ -64,9 +64,9 @@ def test_task_mode_holds_slots_until_group_ends():
 
 def test_plan_group_for_new_and_solved_task():
     rng = Random(0)
-    plan = plan_group(Curation(), TaskStats([], [], None), 10, rng)
+    plan = plan_group(Curation(), TaskStats([], None), 10, rng)
     assert len(plan) == 8 and {cap for cap, _ in plan} == {10}
-    solved = TaskStats([1.0] * 16, [False] * 16, 3)
+    solved = TaskStats([1.0] * 16, 3)
     plan = plan_group(Curation(probe_share=0.0), solved, 10, rng)
     assert plan == [(6, False)] * 2
     off = Curation(dynamic_rollouts=False, dynamic_length=False)

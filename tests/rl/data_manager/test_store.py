@@ -393,8 +393,8 @@ def test_curation_is_counted(store):
 def test_task_stats(store):
     add_done(store, rewards=(0.0, 1.0, 0.0))
     stats = queries.task_stats(store.database, "click", 2)
-    assert stats == ([1.0, 0.0], [False, False], 2)
-    assert queries.task_stats(store.database, "none") == ([], [], None)
+    assert stats == ([1.0, 0.0], 2)
+    assert queries.task_stats(store.database, "none") == ([], None)
 
 
 def test_pause_and_resume_task(store):

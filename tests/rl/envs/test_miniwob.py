@@ -33,7 +33,7 @@ from jaxlab.rl.envs.vocabulary import VOCABULARY
 from jaxlab.rl.envs.web import browser_pool, cdp, chromium, miniwob
 from jaxlab.rl.envs.web.browser_pool import BROWSER_POOL
 from jaxlab.rl.envs.web.miniwob import MiniWoBEnv, decode_screenshot, to_input_events
-from jaxlab.rl.envs.web.miniwob_tasks import TASKS, format_instruction
+from jaxlab.rl.envs.web.miniwob_tasks import TASKS, get_quote_pattern
 from tests.rl.support.requirements import TIMEOUT_S, needs_browser
 from tests.support import ROOT
 from tests.support.cases import campaign
@@ -122,6 +122,9 @@ def test_new_profile_is_not_taken_for_a_stale_one(monkeypatch, tmp_path):
 
 
 def test_instructions_quote_the_text_to_type():
+    def format_instruction(task: str, utterance: object) -> str:
+        return vocabulary.sanitize_instruction(utterance, get_quote_pattern(task))
+
     instruction = format_instruction(
         "enter-date", "Enter 10/12/2014  as the date\nand hit submit."
     )

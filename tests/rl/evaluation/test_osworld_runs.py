@@ -17,7 +17,7 @@ from jaxlab.data import bpe
 from jaxlab.errors import UserError
 from jaxlab.rl.config import Curation, Envs, RLRun, Rollout, VLMPolicy
 from jaxlab.rl.env_cluster.factory import make_env
-from jaxlab.rl.envs.api import Crash, score_truncated_episode
+from jaxlab.rl.envs.api import Crash, score_episode
 from jaxlab.rl.envs.desktop import osworld
 from jaxlab.rl.envs.desktop.osworld_tasks import expand_tasks
 from jaxlab.rl.envs.gestures import Done, Series, Type
@@ -166,7 +166,7 @@ def test_recipe_gives_up_at_the_step_limit(envs, is_recipe):
     unfinished = [0, 1] if is_recipe else [1, 0]
     with open_machine(envs, **arguments) as env:
         assert score_both(lambda: env.step(Type("x"))[1]) == unfinished
-        assert score_both(lambda: score_truncated_episode(env)) == unfinished
+        assert score_both(lambda: score_episode(env, 0.0, {}, False)[0]) == unfinished
         assert score_both(lambda: env.step(Series((Type("x"), Done())))[1]) == [1, 0]
         assert score_both(lambda: env.step(Done(success=False))[1]) == [0, 1]
 
@@ -217,6 +217,6 @@ def test_evaluation_runs_each_task_once_and_resumes(envs, monkeypatch):
     resets = [call.split()[1] for call in take_calls() if call.startswith("reset")]
     assert resets == ["a", "b", "c", "dead", "dead"]
     assert report["reward"] == {"policy": 1.5 / 4}
-    assert report["seen"]["fraction"] == 0.3333
+    assert report["seen"]["fraction"] == 1 / 4  # the crashed problem counts too
     assert verify_report("run")["success"] == report["success"]
     assert not log.exists()

@@ -33,16 +33,6 @@ _CHROMIUM_FLAGS = (
     "--no-first-run --disable-background-networking --disable-quic --disable-sync "
     "--disable-component-update --disable-dev-shm-usage --proxy-server=127.0.0.1:9"
 )
-_KEY_NAMES = {
-    "ENTER": "Enter",
-    "TAB": "Tab",
-    "ESCAPE": "Escape",
-    "BACKSPACE": "Backspace",
-    "UP": "ArrowUp",
-    "DOWN": "ArrowDown",
-    "LEFT": "ArrowLeft",
-    "RIGHT": "ArrowRight",
-}
 
 
 class FaramaEnv(BrowserEnv):
@@ -81,7 +71,7 @@ class FaramaEnv(BrowserEnv):
                 action_types=list(ActionTypes),
                 scroll_amount=miniwob.SCROLL_PIXELS,
                 scroll_time=0,
-                allowed_keys=[f"<{name}>" for name in _KEY_NAMES.values()],
+                allowed_keys=[f"<{name}>" for name in miniwob.KEY_NAMES.values()],
             )
             self._config = config
             with _as_crash():
@@ -391,7 +381,7 @@ def browsergym_action(action: Action, screen: tuple[int, int], typed: str) -> st
     if action.kind in (Kind.TYPE, Kind.TYPE_FIELD):
         return f"keyboard_type({typed!r})" if typed else "noop(0)"
     if action.kind is Kind.KEY:
-        return f"keyboard_press({_KEY_NAMES[KEYS[action.key]]!r})"
+        return f"keyboard_press({miniwob.KEY_NAMES[KEYS[action.key]]!r})"
     if action.kind in (Kind.SCROLL_UP, Kind.SCROLL_DOWN):
         down = (
             miniwob.SCROLL_PIXELS

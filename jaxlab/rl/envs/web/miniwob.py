@@ -58,7 +58,7 @@ MAX_TAB_EPISODES = 200
 _OFF_PAGE = (490.0, 310.0)
 _SCROLLS = (Kind.SCROLL_UP, Kind.SCROLL_DOWN)
 # The DOM name of each key.
-_KEYS = {
+KEY_NAMES = {
     "ENTER": "Enter",
     "TAB": "Tab",
     "ESCAPE": "Escape",
@@ -454,7 +454,7 @@ def to_input_events(
         delta = SCROLL_PIXELS if kind is Kind.SCROLL_DOWN else -SCROLL_PIXELS
         return [make_mouse_event("mouseWheel", at, deltaX=0, deltaY=delta)]
     if kind is Kind.KEY:
-        return make_key_presses([_KEYS[KEYS[action.key]]])
+        return make_key_presses([KEY_NAMES[KEYS[action.key]]])
     return make_key_presses(text_to_type(action, fields))
 
 

@@ -1,12 +1,10 @@
 """The MiniWoB++ task table: HTML pages, step limits and instructions."""
 
-import difflib
 import functools
 import importlib.util
 from pathlib import Path
 
-from jaxlab.errors import UserError, format_missing_extra
-from jaxlab.rl.envs.vocabulary import sanitize_instruction
+from jaxlab.errors import UserError, format_missing_extra, suggest_name
 
 TASKS: dict[str, int] = {
     "choose-list": 16,
@@ -102,15 +100,9 @@ def task_names() -> frozenset[str]:
 def task_page(task: str) -> Path:
     """Returns a task's HTML page in `html_root`; raises ValueError if it is unknown."""
     if task not in task_names():
-        matches = difflib.get_close_matches(task, sorted(task_names()), 1)
-        hint = f"did you mean {matches[0]!r}?" if matches else "see miniwob_tasks.TASKS"
-        raise ValueError(f"no task {task!r} in jaxlab/MiniWoB-v0; {hint}")
+        hint = suggest_name(task, task_names()) or "; see miniwob_tasks.TASKS"
+        raise ValueError(f"no task {task!r} in jaxlab/MiniWoB-v0{hint}")
     return html_root() / "miniwob" / f"{task}.html"
-
-
-def format_instruction(task: str, utterance: object) -> str:
-    """Returns a page's utterance, sanitized and with the text to type in quotes."""
-    return sanitize_instruction(utterance, get_quote_pattern(task))
 
 
 def get_quote_pattern(task: str) -> str:
