@@ -126,9 +126,6 @@ class Trained(TypedDict):
     """Demonstrations collected so far."""
     expert: NotRequired[dict[str, float]]
     """Their success rates, by task."""
-    derived: NotRequired[int]
-    """The number of `demonstrations` that have their infeasible copies."""
-    demonstrations: NotRequired[int]
     imitation: NotRequired[dict[str, float]]
     """The metrics of behavior cloning."""
     env_steps: NotRequired[int]

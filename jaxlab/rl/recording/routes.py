@@ -7,7 +7,7 @@ import io
 import json
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
 import numpy as np
 
@@ -26,6 +26,7 @@ STATIC = Path(__file__).with_name("static")
 _MAX_COMMAND_BYTES = 10_000
 
 
+@runtime_checkable
 class Player(Protocol):
     """The episodes behind the page."""
 
