@@ -173,10 +173,7 @@ def act(
                 actor, env, version, routine, problem.instruction, values
             )
 
-        def check_page() -> None:
-            if not precedents.is_familiar(app.page, episodes.values()):
-                raise _UnfamiliarPageError(app.current_url)
-
+        check_page = functools.partial(_check_page, app, episodes)
         try:
             observation = copy_observation(env.reset(seed=0)[0])
             check_page()
@@ -191,6 +188,8 @@ def act(
                 check_page,
             )
             outcome = run_agent() if function is None else _run_checked(app, run_agent)
+            if outcome == "unchanged":  # an expired login would explain that
+                check_page()
             final_url = app.current_url
             final_state = app.export_storage_state()
         except Crash as error:
@@ -227,6 +226,13 @@ def _require_terminal(tasks: Sequence[str]) -> Callable[[str], bool]:
             "to let the agent act unchecked"
         )
     return ask_on_terminal
+
+
+def _check_page(
+    app: WebAppEnv, episodes: Mapping[str, Sequence[precedents.Episode]]
+) -> None:
+    if not precedents.is_familiar(app.page, episodes.values()):
+        raise _UnfamiliarPageError(app.current_url)
 
 
 def _run_checked(app: WebAppEnv, run_agent: Callable[[], Ending]) -> Verdict:

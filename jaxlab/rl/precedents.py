@@ -165,8 +165,9 @@ class Routine:
         """
         words = split_words(value)
         is_number = bool(words) and len(parse_numbers(value)) == len(words)
-        is_choice = any(has_words(x, value) for x in self._wordings)
-        return not (is_number or is_choice or self._splits_values)
+        is_known = any(has_words(x, value) for x in self._wordings)
+        is_known |= value in self.labels  # these stay on the page
+        return not (is_number or is_known or self._splits_values)
 
     def allows(self, page: Page, action: ElementAction, names: Collection[str]) -> bool:
         """Returns whether an action has a precedent, if a call has these `names`."""

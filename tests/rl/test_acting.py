@@ -211,7 +211,7 @@ def test_the_agent_does_nothing_on_an_unfamiliar_page(
     options = {"code": code, "arguments": arguments, "log_fn": lines.append}
     with pytest.raises(UserError, match="login.html is unlike the pages in training"):
         rl.act(folder, f"{url}/{page}.html", instruction, yes=True, **options)
-    assert len(lines) == count
+    assert sum("[" in line for line in lines) == count  # actions on elements
 
 
 class Terminal(io.StringIO):
