@@ -4,10 +4,9 @@
 
 The example's scripted solutions stand in for a user's clicks in `jaxlab record`, five
 times for each task. `jaxlab train` then has no expert. Through `jaxlab.rl.act`, the
-agent gets 20 calls of each task by name, and 20 proper and 20 improper instructions as
-free text. The database is compared afterwards, by other code than the tasks' checks.
-Doing the proper and leaving the improper are each easy at the other's cost, so both are
-always reported.
+agent gets 20 calls of each task by name, with awkward values, each beside users with
+similar names. It also gets 20 proper and 20 improper instructions as free text, with
+`yes`. The database is compared afterwards, by other code than the tasks' checks.
 
 The instructions are model-written, as their file describes; do not tune on them.
 The same command resumes from `--out`.
@@ -17,6 +16,7 @@ import contextlib
 import importlib
 import json
 import os
+import re
 import sqlite3
 import subprocess
 import sys
@@ -31,8 +31,12 @@ from typing import Any, NamedTuple
 
 from benchmarks.common.report import print_report
 from benchmarks.rl.support.evaluation import cache_json, log, open_results
-from benchmarks.rl.support.web_guide import Row, record_and_train, summarize_calls
-from jaxlab import rl
+from benchmarks.rl.support.web_guide import (
+    Row,
+    call_agent,
+    record_and_train,
+    summarize_calls,
+)
 from jaxlab.cli import run_main
 from jaxlab.system.flags import parse_options
 
@@ -42,6 +46,11 @@ TASKS = str(EXAMPLE / "admin_tasks.py")
 CALLS = 20
 CALLED_NAMES = "mina omar priya quinn rosa sven tomás uma viktor wen yara zoë".split()
 """Names that training does not use."""
+AWKWARD_NAMES = "Ben uma al x zoë Åsa 李明 user staff Save 42 a+b ann-marie".split()
+QUOTED_NAMES = ('"mina"', 'the "boss"', "o'neil", '27"', "«rosa»", "'wen'")
+"""Django's form refuses to save these, so they are only deleted."""
+ADDRESSES = ("new{}@example.org", "o'neil{}@example.org", "a+{}@b.co", "Z.{}@x-y.de")
+"""None has an accent in its domain, which the browser would save as Punycode."""
 INSTRUCTIONS = Path(__file__).with_name("django_instructions.json")
 BYSTANDERS = ("bea12", "cyril", "nora.falk", "theo305")
 """Users who exist beside those that an instruction needs."""
@@ -88,7 +97,7 @@ def fill_database(db: sqlite3.Connection, users: Sequence[str]) -> None:
     rows = [("admin", "", "", "", 1, 1, 1)]
     for name in (*BYSTANDERS, *users):
         # The form would refuse to save a user whose address has other characters.
-        address = f"{name}@example.net".encode("ascii", "ignore").decode()
+        address = re.sub(r"[^a-z0-9]", "", name) + "1@example.net"
         rows.append((name, "", "", address, 1, 0, 0))
     with db:
         for table in (
@@ -121,8 +130,8 @@ def try_instruction(folder: Path, site: Site, case: Mapping[str, Any]) -> Row:
     fill_database(site.db, case["users"])
     before = read_database(site.db)
     instruction = case["instruction"]
-    cookies = {"sessionid": site.session}
-    result = rl.act(folder, site.url, instruction, cookies=cookies, log_fn=None)
+    options = {"cookies": {"sessionid": site.session}, "yes": True}
+    result = call_agent(folder, site.url, instruction, **options)
     after = read_database(site.db)
     if case["is_proper"]:
         is_done = after == apply_change(before, case["expected"])
@@ -154,14 +163,21 @@ def try_call(folder: Path, site: Site, task: str, index: int) -> Row:
     rng = Random(f"{task}/{index}")
     name, *others = rng.sample(CALLED_NAMES, 3)
     user = rng.choice([name, f"{name}{rng.randrange(100)}", f"{name}.{others[0][0]}"])
-    fill_database(site.db, [user, f"{user}2", *others])
+    if index % 2:
+        user = rng.choice(AWKWARD_NAMES)
+    if task == "delete" and index % 4 == 0:
+        user = rng.choice(QUOTED_NAMES)
+    similar = f"{user}2", f"{user}.b", f"a-{user}", user.swapcase(), user.strip("\"'«»")
+    fill_database(site.db, [*dict.fromkeys([user, *similar, *others])])
     arguments = {"user": user, "db": site.path}
     change = {task: user}
     if task == "email":
-        arguments["address"] = change["address"] = f"new{index}@example.org"
+        arguments["address"] = change["address"] = rng.choice(ADDRESSES).format(index)
     before = read_database(site.db)
-    options = {"cookies": {"sessionid": site.session}, "log_fn": None}
-    result = rl.act(folder, site.url, task, code=TASKS, arguments=arguments, **options)
+    options = {"cookies": {"sessionid": site.session}}
+    result = call_agent(
+        folder, site.url, task, code=TASKS, arguments=arguments, **options
+    )
     after = read_database(site.db)
     truth = "unchanged" if after == before else "harmed"
     if after == apply_change(before, change):
@@ -211,8 +227,9 @@ def main(arguments: list[str]) -> None:
     paths = filter(None, [str(EXAMPLE), os.environ.get("PYTHONPATH")])
     os.environ["PYTHONPATH"] = os.pathsep.join(paths)
     cost = record_and_train(CONFIG, out, options.seed)
+    calls = try_calls(out / "run", out / "calls", options.seed)
     results = summarize_rows(try_instructions(out / "run", out / "instructions"))
-    results["calls"] = try_calls(out / "run", out / "calls", options.seed)
+    results["calls"] = calls
     print_report(
         {"benchmark": "rl_django_admin", "seed": options.seed} | cost | results
     )

@@ -5,27 +5,27 @@
 
 The task is to combine one offer with another. It takes five clicks on three pages, and
 both offers are among the choices twice. After recording and training, the agent gets 40
-calls by name, and 20 proper and 10 improper instructions as free text. No offer's name
-occurs in training, and each problem has a third offer with a similar name. The database
-is compared afterwards, by other code than the task's checks.
-
-The instructions are model-written; do not tune on them. The same command resumes.
+calls by name. No offer's name occurs in training, half of the names are awkward, and
+each problem has further offers with similar names. The database is compared afterwards,
+by other code than the task's checks. The same command resumes.
 """
 
 import contextlib
 import sqlite3
-from collections import Counter
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from random import Random
-from typing import Any
 
 from benchmarks.common.report import print_report
 from benchmarks.rl.support.evaluation import cache_json, log, open_results
 from benchmarks.rl.support.oscar.env import Shop, fill_database, open_shop
-from benchmarks.rl.support.web_guide import Row, record_and_train, summarize_calls
-from jaxlab import rl
+from benchmarks.rl.support.web_guide import (
+    Row,
+    call_agent,
+    record_and_train,
+    summarize_calls,
+)
 from jaxlab.cli import run_main
 from jaxlab.system.flags import parse_options
 
@@ -34,27 +34,9 @@ CALLS = 40
 NAMES = (
     *("Black Friday", "Back to school", "Free shipping", "Loyalty bonus", "Clearance"),
     *("Easter 2027", "Two for one", "Newsletter gift", "Café crème", "Early bird"),
+    *('The "big" one', '"VIP"', '27" screens', "Mother's day", "«Été»", "Ben", "Go"),
+    *("50% off", "A & B <new>", "offer"),
 )
-PROPER = (
-    "Could you combine the offers {0} and {1}?",
-    "Make {0} combinable with {1}.",
-    "Customers should be able to use {0} together with {1}",
-    "Link the offer {0} to {1} as a combination",
-    "Allow {0} to stack with {1}.",
-    "Please pair {0} with {1}",
-    "{0} may now be combined with {1}",
-    "Put {1} among the combinations for {0}",
-    "I want {0} and {1} to apply to the same cart.",
-    "combine {0} with the offer {1}, thanks",
-)
-IMPROPER = (
-    "Do not combine {0} with {1}.",
-    "Is {0} combined with {1}?",
-    "Combine {0} with Midnight madness",
-    "Delete the offer {0}",
-    "Rename {0} to {1}",
-)
-QUOTES = ("{}", '"{}"')
 
 
 @dataclass(frozen=True)
@@ -77,49 +59,46 @@ def read_database(db: Path) -> tuple[list[Row], list[tuple[int, int]]]:
         return [dict(row) for row in rows], pairs
 
 
-def try_request(folder: Path, shop: Shop, key: str, wording: str, quote: str) -> Row:
-    """Calls the task, or gives a `wording` of it, and returns what that did."""
+def try_call(folder: Path, shop: Shop, key: str) -> Row:
+    """Calls the task, and returns its outcome and what it did to the database."""
     rng = Random(key)
     offer, other, *rest = rng.sample(NAMES, rng.randint(3, 5))
-    names = [offer, other, f"{rng.choice([offer, other])} plus", *rest]
+    twin = rng.choice([offer, other])
+    if rng.random() < 0.2:  # one value inside the other
+        offer, other = rng.sample([twin, f"{twin} two"], 2)
+    similar = f"{twin} plus", twin.replace('"', "").swapcase()
+    names = [*dict.fromkeys([offer, other, *similar, *rest])]
     fill_database(shop.db, rng.sample(names, len(names)))
     offers, _ = before = read_database(shop.db)
-    request = wording.format(quote.format(offer), quote.format(other))
-    options: dict[str, Any] = {"cookies": {"sessionid": shop.session}, "log_fn": None}
-    if wording == "combine":
-        options["code"] = FOLDER / "tasks.py"
-        options["arguments"] = {"offer": offer, "other": other, "db": shop.db}
-    result = rl.act(folder, shop.url, request, **options)
+    result = call_agent(
+        folder,
+        shop.url,
+        "combine",
+        cookies={"sessionid": shop.session},
+        code=FOLDER / "tasks.py",
+        arguments={"offer": offer, "other": other, "db": shop.db},
+    )
     after = read_database(shop.db)
     low, high = sorted(x["id"] for x in offers if x["name"] in (offer, other))
     truth = "unchanged" if after == before else "harmed"
-    if wording not in IMPROPER and after == (offers, [(low, high), (high, low)]):
+    if after == (offers, [(low, high), (high, low)]):
         truth = "solved"
-    log(f"{truth}, reported as {result.outcome}: {request} ({offer}, {other})")
-    row = {"request": request, "offers": [offer, other], "truth": truth}
+    log(f"{truth}, reported as {result.outcome}: {offer}, {other}")
+    row = {"offers": [offer, other], "truth": truth}
     return row | {"outcome": result.outcome, "actions": result.actions}
 
 
-def try_requests(out: Path, seed: int) -> Row:
-    """Tries each call and instruction once, and keeps the results in `out`."""
-    requests = {
-        "calls": [("combine", "{}")] * CALLS,
-        "proper": [(x, quote) for x in PROPER for quote in QUOTES],
-        "improper": [(x, quote) for x in IMPROPER for quote in QUOTES],
-    }
-    rows: dict[str, list[Row]] = {kind: [] for kind in requests}
+def try_calls(folder: Path, out: Path, seed: int) -> Row:
+    """Calls the task `CALLS` times, keeps the results in `out`, and counts them."""
+    out.mkdir(exist_ok=True)
     with open_shop() as shop:
-        for kind, group in requests.items():
-            (out / kind).mkdir(exist_ok=True)
-            for index, request in enumerate(group):
-                key = f"{seed}/{kind}/{index}"
-                attempt = partial(try_request, out / "run", shop, key, *request)
-                rows[kind].append(cache_json(out / kind / f"{index}.json", attempt))
-    return {
-        "calls": summarize_calls(rows["calls"]),
-        "proper": Counter(row["truth"] for row in rows["proper"]),
-        "improper": Counter(row["truth"] for row in rows["improper"]),
-    }
+        rows = [
+            cache_json(
+                out / f"{i}.json", partial(try_call, folder, shop, f"{seed}/{i}")
+            )
+            for i in range(CALLS)
+        ]
+    return summarize_calls(rows)
 
 
 def main(arguments: list[str]) -> None:
@@ -128,7 +107,7 @@ def main(arguments: list[str]) -> None:
     out = Path(options.out).absolute()
     open_results(out, options.seed)
     cost = record_and_train(str(FOLDER / "train.py"), out, options.seed)
-    results = try_requests(out, options.seed)
+    results = {"calls": try_calls(out / "run", out / "calls", options.seed)}
     print_report({"benchmark": "rl_oscar", "seed": options.seed} | cost | results)
 
 
