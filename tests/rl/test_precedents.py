@@ -4,6 +4,7 @@ from random import Random
 from types import SimpleNamespace
 
 import jax
+import numpy as np
 import pytest
 
 from jaxlab.config import AdamW
@@ -83,7 +84,7 @@ def test_no_policy_can_delete_another_record(seed, trained):
 
     def click_anything(observation):
         tokens = table.split_rows(observation["instruction"], 4).actions[:, 0]
-        actions = [table.decode_action([x, -1]) for x in tokens if x]
+        actions = [table.decode_action(np.array([x, -1])) for x in tokens if x]
         clicks = [x for x in actions if x.kind == "click"]
         return rng.choice(clicks or [ElementAction("finish")])
 
