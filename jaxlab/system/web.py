@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from starlette.applications import Starlette
     from starlette.requests import HTTPConnection, Request
     from starlette.responses import Response
-    from starlette.routing import Route
+    from starlette.routing import BaseRoute
     from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 SECURITY_HEADERS = {
@@ -94,7 +94,7 @@ def serve_in_thread(app: "Starlette", listener: socket.socket) -> Iterator[None]
         thread.join(10)
 
 
-def create_app(routes: Sequence["Route"], token: str) -> "Starlette":
+def create_app(routes: Sequence["BaseRoute"], token: str) -> "Starlette":
     """Creates an app that requires the token and rejects cross-origin requests."""
     from starlette.applications import Starlette
     from starlette.middleware import Middleware

@@ -53,6 +53,7 @@ BREAKS = {
         r"--objective\.replay.rewordings is gone",
         r"\.Objective: the argument 'replay_rewordings' is gone",
     ),
+    "the dashboard's own routes": (r"^routes: /(wish|frame/\{host\}/\{slot\}) ",),
     "the extra `baselines`": ("^extras: baselines ",),
     "`SHARD`": ("^targets of make: SHARD ",),
 }

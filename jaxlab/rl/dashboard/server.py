@@ -96,7 +96,7 @@ class Dashboard:
 
     def build_app(self) -> Any:
         """Builds the Starlette application."""
-        from starlette.routing import Route
+        from starlette.routing import Mount, Route
 
         files = web.static_endpoint(STATIC)
         own = [
@@ -107,8 +107,8 @@ class Dashboard:
             Route("/pause", self._pause, methods=["POST"]),
         ]
         stored = StoredEpisodes(self.coordinator.run, self.encoder).build_routes()
-        control = routes.build_routes(self._call_take_over, "/control")
-        return routes.create_app(own + stored + control, self.token)
+        control = Mount("/control", routes=routes.build_routes(self._call_take_over))
+        return routes.create_app([*own, *stored, control], self.token)
 
     async def _call(self, function: Callable[[], Any]) -> Any:
         """Returns a function's result, once the main loop has called it."""

@@ -5,7 +5,7 @@
 
 import io
 import json
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
@@ -20,7 +20,7 @@ from jaxlab.system import web
 if TYPE_CHECKING:
     from starlette.requests import Request
     from starlette.responses import Response
-    from starlette.routing import Route
+    from starlette.routing import BaseRoute, Route
 
 STATIC = Path(__file__).with_name("static")
 _MAX_COMMAND_BYTES = 10_000
@@ -48,8 +48,8 @@ Caller = Callable[["Request", Callable[[Player], Any]], Awaitable[Any]]
 """Calls a function with a request's player, on the thread that owns the player."""
 
 
-def build_routes(call: Caller, prefix: str = "") -> list["Route"]:
-    """Returns the page's routes, whose paths begin with `prefix`."""
+def build_routes(call: Caller) -> list["Route"]:
+    """Returns the page's routes."""
     from starlette.routing import Route
 
     async def state(request: "Request") -> "Response":
@@ -67,11 +67,11 @@ def build_routes(call: Caller, prefix: str = "") -> list["Route"]:
 
     files = web.static_endpoint(STATIC)
     return [
-        Route(f"{prefix}/", files),
-        Route(f"{prefix}/static/{{name}}", files),
-        Route(f"{prefix}/state", state),
-        Route(f"{prefix}/screen", screen),
-        Route(f"{prefix}/command", command, methods=["POST"]),
+        Route("/", files),
+        Route("/static/{name}", files),
+        Route("/state", state),
+        Route("/screen", screen),
+        Route("/command", command, methods=["POST"]),
     ]
 
 
@@ -103,7 +103,7 @@ def _apply(player: Player, command: Mapping[str, Any]) -> dict[str, Any]:
     return _describe(player)
 
 
-def create_app(routes: list["Route"], token: str) -> Any:
+def create_app(routes: Sequence["BaseRoute"], token: str) -> Any:
     """Returns a Starlette application, which answers a `UserError` with its text."""
 
     def report(request: "Request", error: Exception) -> "Response":
