@@ -4,8 +4,9 @@ A policy always chooses some action, also on a login page, or if the record that
 should delete is not listed. The comparisons here are exact, and nothing is learned.
 """
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Sequence
+from itertools import takewhile
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -34,7 +35,7 @@ from jaxlab.rl.policies.element.stand_ins import (
     collapse_spaces,
     has_words,
     list_texts,
-    replace_words,
+    split_values,
 )
 from jaxlab.system import logs
 
@@ -63,6 +64,16 @@ class Move(NamedTuple):
     """The element's name, or the option that is selected."""
     is_named: bool
     """Whether the instruction names the element's record."""
+
+
+class SlotUses:
+    """What successes with one wording did with the value in each of its slots."""
+
+    def __init__(self) -> None:
+        self.records: set[int] = set()
+        """The slots that named a record."""
+        self.fields = defaultdict[str, set[int]](set)
+        """By a field's name, the slots that were typed into it."""
 
 
 def load_episodes(folder: str | Path, run: RLRun) -> dict[str, list[Episode]]:
@@ -133,8 +144,12 @@ class Routine:
         self._can_compare = len(models) > 1
         self.labels = _find_common([_list_target_texts(x) for x in models])
         """The texts of most solutions' targets, which are thus no records' names."""
-        self._wordings: list[str] = []
-        """The instructions, without the records' names and the typed texts."""
+        self.wordings: dict[tuple[str, ...], SlotUses] = {}
+        """By the parts of an instruction around its records' names and typed texts."""
+        self._columns: set[int] = set()
+        """The cells of a row in which a record's name has stood."""
+        self._openings: set[Move] = set()
+        """The moves that have come before any move on a named record."""
         self._splits_values = False
         self._moves = Counter[Move]()
         varying_roles = []
@@ -144,13 +159,13 @@ class Routine:
             texts = _list_target_texts(episode) - self.labels
             names = {x for x in texts if has_words(instruction, x)}
             typed = {resolve_text(*x) for x in steps if x[1].kind == "type"}
-            blanks = dict.fromkeys(names | typed, "")
-            self._wordings.append(replace_words(instruction, blanks))
+            self._note_values(steps, names, typed)
             for quotation in _list_quotations(instruction):
                 parts = [x for x in typed - {quotation} if x in quotation]
                 self._splits_values |= len(parts) > 1 and quotation not in typed
             moves = [self._describe(*x, names) for x in steps]
             self._moves.update(moves)
+            self._openings.update(takewhile(lambda x: not x.is_named, moves))
             others = [x for x in moves if not x.is_named and x.label]
             roles = {x.role for x in others if x.label not in self.labels}
             if any(episode is x for x in models):
@@ -158,19 +173,45 @@ class Routine:
         self._free_roles = _find_common(varying_roles)
         """Roles among which the policy chooses by other means, such as a price."""
 
-    def is_literal(self, value: str) -> bool:
+    def _note_values(
+        self, steps: list[tuple[Page, ElementAction]], names: set[str], typed: set[str]
+    ) -> None:
+        """Records where a success found its names, and where it typed its texts."""
+        wording, slots = split_values(steps[0][0].instruction, names | typed)
+        uses = self.wordings.setdefault(wording, SlotUses())
+        uses.records |= _find_indices(slots, names)
+        for page, action in steps:
+            _, *cells = _list_target(page, action)
+            self._columns |= _find_indices(cells, names)
+            if action.kind == "type":
+                field = page.elements[action.element].name
+                uses.fields[field] |= _find_indices(slots, [resolve_text(page, action)])
+
+    def is_literal(self, value: str, wording: tuple[str, ...] = ()) -> bool:
         """Returns whether a value is only typed or compared, and its meaning is unused.
 
         The policy must read a number, a date, or a choice that it knows from training.
+        In a `wording` from training, no value is such a choice.
         """
         words = split_words(value)
         is_number = bool(words) and len(parse_numbers(value)) == len(words)
-        is_known = any(has_words(x, value) for x in self._wordings)
+        is_number &= '"' not in value  # as in inches, which would end a quotation
+        is_known = any(has_words("".join(x), value) for x in self.wordings)
+        is_known &= wording not in self.wordings
         is_known |= value in self.labels  # these stay on the page
         return not (is_number or is_known or self._splits_values)
 
-    def allows(self, page: Page, action: ElementAction, names: Collection[str]) -> bool:
-        """Returns whether an action has a precedent, if a call has these `names`."""
+    def allows(
+        self,
+        page: Page,
+        action: ElementAction,
+        names: Collection[str],
+        has_record: bool = False,
+    ) -> bool:
+        """Returns whether an action has a precedent, if a call has these `names`.
+
+        `has_record` is whether an earlier action was on a record with such a name.
+        """
         if action.element < 0 or not self._can_compare:
             return True
         move = self._describe(page, action, names)
@@ -179,7 +220,16 @@ class Routine:
         named = self._moves[move._replace(is_named=True)]
         if move.is_named:
             return named + unnamed > 0 or move.role in self._free_roles
-        return unnamed > named or (move.role in self._free_roles and not named)
+        if move.role in self._free_roles and not named:
+            return True
+        # A form's Delete button acts on whichever record is open.
+        return unnamed > named and (has_record or move in self._openings)
+
+    def is_on_record(
+        self, page: Page, action: ElementAction, names: Collection[str]
+    ) -> bool:
+        """Returns whether an action is on a record that has one of the `names`."""
+        return action.element >= 0 and self._describe(page, action, names).is_named
 
     def lacks_record(
         self, page: Page, action: ElementAction, names: Collection[str]
@@ -207,10 +257,15 @@ class Routine:
         )
         if label in names and not is_control:
             return Move(role, ANY_NAME, True)
-        is_named = any(x in names and x not in self.labels for x in cells)
+        columns = _find_indices(cells, set(names) - self.labels)
+        is_named = not columns.isdisjoint(self._columns)
         if is_named and label not in self.labels:  # such as "Edit ada", or an id
             label = ""
         return Move(role, label, is_named)
+
+
+def _find_indices(texts: Sequence[str], wanted: Collection[str]) -> set[int]:
+    return {index for index, text in enumerate(texts) if text in wanted}
 
 
 def _list_steps(episode: Episode) -> list[tuple[Page, ElementAction]]:
@@ -266,11 +321,17 @@ class CallActor:
         texts = [str(x) for x in arguments]
         texts = [x if x in instruction else x.strip() for x in texts]
         values = [x for x in texts if x.strip() and has_words(instruction, x)]
-        literal = filter(routine.is_literal, values)
+        wording, slots = split_values(instruction, values)
+        literal = [x for x in values if routine.is_literal(x, wording)]
         self._stand_ins = StandIns(instruction, literal, routine.labels)
         # The function may also quote a name that it has looked up.
         quotations = _list_quotations(StandIns(instruction, values).instruction)
-        self._names = {collapse_spaces(x) for x in (*values, *quotations)}
+        uses = routine.wordings.get(wording, SlotUses())
+        names = [slots[i] for i in uses.records] or [*values, *quotations]
+        self._names = set(map(collapse_spaces, names))
+        self._texts = {k: slots[min(x)] for k, x in uses.fields.items() if len(x) == 1}
+        """By a field's name, the value that belongs in it."""
+        self._has_record = False
 
     def act(self, observation: dict[str, Any]) -> Any:
         """Returns the best action that has a precedent, or declines."""
@@ -280,13 +341,15 @@ class CallActor:
         observation = self._env.observation(observation | {"text": encode_page(shown)})
         targets = table.split_rows(observation["instruction"], self._version).actions
         action: Any = self._actor.act(observation)
-        while not self._routine.allows(page, action, self._names):
+        while not self._routine.allows(page, action, self._names, self._has_record):
             if self._routine.lacks_record(page, action, self._names):
                 logger.info("the page does not list the record that the call names")
                 return DECLINE
             targets[targets[:, 0] == table.encode_target(action), 0] = 0  # as padding
             action = self._actor.act(observation)
+        self._has_record |= self._routine.is_on_record(page, action, self._names)
         if action.kind != "type":
             return action
-        text = self._stand_ins.restore(resolve_text(shown, action))
+        chosen = self._stand_ins.restore(resolve_text(shown, action))
+        text = self._texts.get(page.elements[action.element].name, chosen)
         return ElementAction("type", action.element, span=find_span(page, text))

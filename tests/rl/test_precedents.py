@@ -12,7 +12,14 @@ from jaxlab.rl import acting, precedents
 from jaxlab.rl.config import Cloning, ElementPolicy, Envs, RLRun, resolve_defaults
 from jaxlab.rl.env_cluster.factory import prepare_env
 from jaxlab.rl.env_cluster.local_rollout import EpisodeSpec, run_expert
-from jaxlab.rl.envs.elements import Element, Page, extract_values
+from jaxlab.rl.envs.elements import (
+    Element,
+    Page,
+    encode_page,
+    extract_values,
+    find_span,
+    resolve_text,
+)
 from jaxlab.rl.envs.gestures import ElementAction
 from jaxlab.rl.evaluation.evaluate import build_actor
 from jaxlab.rl.policies.element import table
@@ -123,6 +130,70 @@ def test_a_link_must_bear_the_name_itself_and_other_tasks_controls_are_barred():
     assert [x.element for x in clicks if routine.allows(page, x, {"dan"})] == [0, 1]
 
 
+def list_posts(*rows):
+    return tuple(Element(i, "link", "Edit", context=x) for i, x in enumerate(rows))
+
+
+FORM = (
+    Element(0, "textbox", "Title", ("editable",)),
+    Element(1, "textbox", "Body", ("editable",)),
+    Element(2, "button", "Save"),
+)
+SAVE = ElementAction("click", 2)
+
+
+def make_edit(old, new, body):
+    return f'Give "{old}" the title "{new}" and the body "{body}".'
+
+
+@pytest.fixture(scope="module")
+def editing():
+    episodes = []
+    for old, new, body in ["ada", "bo", "cy"], ["dan", "eve", "fay"]:
+        instruction = make_edit(old, new, body)
+        spans = [find_span(Page(instruction), x) for x in (new, body)]
+        typing = [(FORM, ElementAction("type", i, span=x)) for i, x in enumerate(spans)]
+        steps = (list_posts(f"{old}\tsome text"), FIRST), *typing, (FORM, SAVE)
+        episodes.append(make_episode(instruction, *steps))
+    return precedents.Routine(episodes)
+
+
+def follow(trained, routine, values, steps):
+    """Returns what a call makes of a policy that tries each step, and else finishes."""
+    instruction, choices, results = make_edit(*values), [], []
+    actor = SimpleNamespace(act=lambda _: choices.pop())
+    caller = precedents.CallActor(actor, trained.env, 4, routine, instruction, values)
+    observation, _ = trained.env.reset(seed=0)
+    for elements, action in steps:
+        choices[:] = ElementAction("finish"), action
+        page = Page(instruction, elements)
+        action = caller.act(observation | {"text": encode_page(page)})
+        results.append(resolve_text(page, action) or action.kind)
+    return results
+
+
+@pytest.mark.parametrize(
+    "values", [("Tea", '12" vinyl', '12"'), ("Tea", "the post", "the"), ("7", "a", "A")]
+)
+def test_each_value_goes_into_its_own_field(values, trained, editing):
+    steps = [(list_posts(f"{values[0]}\thello"), FIRST)]
+    steps += [(FORM, ElementAction("type", i, span=(0, 4))) for i in (0, 1)]
+    results = follow(trained, editing, values, [*steps, (FORM, SAVE)])
+    assert results == ["click", *values[1:], "click"]
+
+
+@pytest.mark.parametrize(
+    "step",
+    [
+        (FORM, SAVE),  # the form of whichever record was open at the start
+        (list_posts("Drinks\tTea"), FIRST),  # the name is in another column
+        (list_posts("Coffee\thello"), FIRST),  # this is the new title, not the old one
+    ],
+)
+def test_a_call_acts_only_through_the_record_that_it_names(step, trained, editing):
+    assert follow(trained, editing, ("Tea", "Coffee", "hot"), [step]) != ["click"]
+
+
 def test_a_record_that_no_instruction_names_is_left_to_the_policy():
     episodes = [
         make_episode("Open the cheapest", (list_links(x), FIRST))
@@ -137,8 +208,8 @@ def test_a_value_whose_meaning_counts_gets_no_stand_in():
         for size, label in (("large", "XL"), ("small", "S"))
     ]
     routine = precedents.Routine(episodes)
-    values = "large", "12", "March 5, 2027", "2027-03-05", "Ben", "room 12"
-    assert list(filter(routine.is_literal, values)) == ["Ben", "room 12"]
+    values = "large", "12", "March 5, 2027", "2027-03-05", "Ben", "room 12", '12"'
+    assert list(filter(routine.is_literal, values)) == ["Ben", "room 12", '12"']
 
 
 def test_a_value_that_the_task_types_in_parts_gets_no_stand_in():

@@ -44,12 +44,9 @@ class StandIns:
         self._by_shown = {collapse_spaces(k): v for k, v in self._stand_ins.items()}
         self._kept = set(labels)
         """The labels, and the names of other records that contain a value."""
-        # The wording may have the same word, as in: Delete the item "item".
-        in_instruction = {}
-        for value, stand_in in self._stand_ins.items():
-            mark = '"' if f'"{value}"' in instruction else ""
-            in_instruction[mark + value + mark] = mark + stand_in + mark
-        self.instruction = replace_words(instruction, in_instruction)
+        wording, slots = split_values(instruction, self._stand_ins)
+        shown = [*(self._stand_ins[value] for value in slots), ""]
+        self.instruction = "".join(map(str.__add__, wording, shown, strict=True))
 
     def restore(self, text: str) -> str:
         """Returns a part of the policy's instruction with its real values."""
@@ -99,6 +96,22 @@ class StandIns:
             new_texts[value[:MAX_SHOWN]] = stand_in
         kept = {x: x for x in self._kept}
         return replace_words(text, new_texts | self._by_shown | kept)
+
+
+def split_values(
+    instruction: str, values: Iterable[str]
+) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Returns an instruction's wording around its values, and the values in order.
+
+    >>> split_values('Move the item "item" to Rome.', ["Rome", "item"])
+    (('Move the item "', '" to ', '.'), ('item', 'Rome'))
+    """
+    marked = {}
+    for value in values:
+        quote = '"' if f'"{value}"' in instruction else ""
+        marked[quote + value + quote] = f"{quote}\0{value}\0{quote}"
+    parts = replace_words(instruction, marked).split("\0")
+    return tuple(parts[::2]), tuple(parts[1::2])
 
 
 def list_texts(element: Element) -> list[str]:
