@@ -142,7 +142,7 @@ class Routine:
         models = [x for x in solved if x.is_demonstration]
         models = models if len(models) > 1 else solved
         self._can_compare = len(models) > 1
-        self.labels = _find_common([_list_target_texts(x) for x in models])
+        self.labels = _find_labels(models, solved)
         """The texts of most solutions' targets, which are thus no records' names."""
         self.wordings: dict[tuple[str, ...], SlotUses] = {}
         """By the parts of an instruction around its records' names and typed texts."""
@@ -262,6 +262,17 @@ class Routine:
         if is_named and label not in self.labels:  # such as "Edit ada", or an id
             label = ""
         return Move(role, label, is_named)
+
+
+def _find_labels(models: Sequence[Episode], solved: Sequence[Episode]) -> set[str]:
+    """Returns the texts of most models' targets, except for records' names.
+
+    A few demonstrations may name one record by chance, which the other successes show.
+    """
+    common = _find_common([_list_target_texts(x) for x in models])
+    rare = common - _find_common([_list_target_texts(x) for x in solved])
+    instructions = [x.pages[0].instruction for x in models]
+    return common - {x for x in rare if any(has_words(y, x) for y in instructions)}
 
 
 def _find_indices(texts: Sequence[str], wanted: Collection[str]) -> set[int]:

@@ -194,6 +194,17 @@ def test_a_call_acts_only_through_the_record_that_it_names(step, trained, editin
     assert follow(trained, editing, ("Tea", "Coffee", "hot"), [step]) != ["click"]
 
 
+def test_a_record_that_most_demonstrations_name_by_chance_is_no_label():
+    episodes = [
+        make_episode(f"Edit {x}", (list_posts(x), FIRST), (FORM, SAVE))
+        for x in ("ada", "ada", "bo", "cy", "dan")
+    ]
+    episodes[3:] = [x._replace(is_demonstration=False) for x in episodes[3:]]
+    routine = precedents.Routine(episodes)
+    assert routine.labels == {"Edit", "Save"}
+    assert not routine.allows(Page("", FORM), SAVE, {"eve"})
+
+
 def test_a_record_that_no_instruction_names_is_left_to_the_policy():
     episodes = [
         make_episode("Open the cheapest", (list_links(x), FIRST))
