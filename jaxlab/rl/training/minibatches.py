@@ -63,7 +63,7 @@ def deal_minibatches(
         return
     order = np.zeros(0, int)
     if groups is not None:
-        groups = jax.tree.map(gather_to_host, groups)
+        groups = Minibatch(*jax.tree.map(gather_to_host, groups))
         steps = _find_steps_with_gradient(run, groups.constants)
         order = np.concatenate([rng.permutation(steps) for _ in range(passes)])
     shares = np.array_split(order, passes + run.objective.replay)

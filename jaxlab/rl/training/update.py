@@ -199,7 +199,7 @@ def precompute_batch(
     `size` is the micro-batch size; see `_microbatched`.
     """
     batch = jax.tree.map(jnp.asarray, batch)
-    valid = batch.mask.any(1)
+    valid = jnp.any(batch.mask, axis=1)
     score = _bind_frozen(score, state.train)
 
     def logp(theta: optax.Params) -> jax.Array:
@@ -272,7 +272,7 @@ def dart_gradient(
         gradient = jax.tree.map(lambda x: steps * x, constrain_state(gradient))
         return (gradient, tally.means), tally.maxima
 
-    valid = minibatch.batch.mask.any(1)
+    valid = jnp.any(minibatch.batch.mask, axis=1)
     (gradient, means), maxima = _microbatched(on_microbatch, minibatch, valid, size)
     steps = jnp.maximum(means["loss"][1], 1)
     gradient = jax.tree.map(lambda x: x / steps, gradient)
@@ -330,7 +330,7 @@ def _evaluate_objective(
     # The mismatch is measured even without a correction.
     mismatch = jnp.where(batch.mask, jnp.abs(old - rollout), 0)
     step_mismatch = mismatch.sum(1) / jnp.maximum(batch.mask.sum(1), 1)
-    is_fresh = (batch.lag == 0) & (batch.mask & ~jnp.isnan(batch.logp)).any(1)
+    is_fresh = jnp.any(batch.mask & ~jnp.isnan(batch.logp), axis=1) & (batch.lag == 0)
     sampled, replayed = trained & ~is_pooled, trained & is_pooled
     means = {name: (steps * metrics[name], steps) for name in _LOSS_MEANS} | {
         "loss": (overall["steps"] * loss, overall["steps"]),

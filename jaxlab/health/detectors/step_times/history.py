@@ -76,7 +76,7 @@ def make_anomaly(kind: str, table: Table, rows: slice, lost: float) -> Anomaly:
 
 def is_sustained(steps: int | float, seconds: float) -> bool:
     """Returns whether an anomaly outlasts a burst of load, whatever it has cost."""
-    return steps >= SUSTAINED_STEPS and seconds >= SUSTAINED_S
+    return bool(steps >= SUSTAINED_STEPS and seconds >= SUSTAINED_S)
 
 
 def median_of_others(x_tn: np.ndarray) -> np.ndarray:
