@@ -38,16 +38,6 @@ _ENDINGS = (ElementAction("finish"), DECLINE)
 _TILES_PER_ROW = 2
 
 
-class _UnfamiliarPageError(Crash):
-    """The agent has come to a page that is unlike training's."""
-
-    def __init__(self, url: str) -> None:
-        super().__init__(
-            f"{url} is unlike the pages in training, so the agent does nothing there; "
-            "check the URL and the login"
-        )
-
-
 class ActResult(NamedTuple):
     """The record of one call of `act`."""
 
@@ -232,10 +222,13 @@ def _check_page(
     app: WebAppEnv, episodes: Mapping[str, Sequence[precedents.Episode]]
 ) -> None:
     if not precedents.is_familiar(app.page, episodes.values()):
-        raise _UnfamiliarPageError(app.current_url)
+        raise Crash(
+            f"{app.current_url} is unlike the pages in training, so the agent does "
+            "nothing there; check the URL and the login"
+        )
 
 
-def _run_checked(app: WebAppEnv, run_agent: Callable[[], Ending]) -> Verdict:
+def _run_checked(app: WebAppEnv, run_agent: Callable[..., Ending]) -> Verdict:
     """Runs the agent on a named task, and returns the result of the task's checks."""
     # An agent that is to tick a box might untick it.
     if app.is_solved():
@@ -246,12 +239,8 @@ def _run_checked(app: WebAppEnv, run_agent: Callable[[], Ending]) -> Verdict:
             "the task's check `unchanged` is false before the first action; let it "
             "compare with the data that its function has read"
         )
-    try:
-        run_agent()
-    except _UnfamiliarPageError:
-        if not app.is_solved():
-            raise
-    if not app.outcome:  # the user has stopped it, perhaps at an open prompt
+    run_agent(is_done=functools.partial(_is_solved_so_far, app))
+    if not app.outcome:  # it was stopped, perhaps at an open prompt
         app.step(Action(Kind.DONE).to_dict())
     if app.is_solved():
         return "solved"
@@ -259,6 +248,14 @@ def _run_checked(app: WebAppEnv, run_agent: Callable[[], Ending]) -> Verdict:
     if is_unchanged is None:
         return "failed"
     return "unchanged" if is_unchanged else "harmed"
+
+
+def _is_solved_so_far(app: WebAppEnv) -> bool:
+    """Returns the task's check in mid-episode, where it may find another page."""
+    try:
+        return app.is_solved()
+    except ValueError, LookupError, TypeError, AttributeError:
+        return False
 
 
 def _describe_data(problem: WebProblem) -> str:
@@ -317,6 +314,7 @@ def _run_agent(
     actions: list[str],
     scenes: list[Scene],
     check_page: Callable[[], None] = lambda: None,
+    is_done: Callable[[], bool] = lambda: False,
 ) -> Ending:
     """Runs an episode to its end, appending to `actions` and `scenes` as it goes."""
     while True:
@@ -324,6 +322,9 @@ def _run_agent(
         scene = make_scene(env, observation, action)
         line = _describe_scene(scene, env.unwrapped.vocabulary)
         if action not in _ENDINGS:
+            if actions and is_done():  # a further action could only undo or repeat it
+                scenes.append(scene._replace(action=None))
+                return "finished"
             check_page()
             if confirm and not confirm(line):
                 scenes.append(scene._replace(action=None))

@@ -251,6 +251,21 @@ def test_a_named_call_types_its_value_exactly(item, folder, url, tmp_path):
     assert result.actions[0] == f'type "{item}" in [0] textbox "Item"'
 
 
+@pytest.mark.slow
+@needs_browser
+def test_a_named_call_stops_once_its_check_holds(folder, url, tmp_path):
+    """Typing is all that this check asks for, but the agent would then order."""
+    code = tmp_path / "tasks.py"
+    code.write_text(
+        "from jaxlab.rl.envs import WebProblem\n"
+        "def order(item):\n"
+        "    return WebProblem(f'Order \"{item}\".', '!!item.value')\n"
+    )
+    result = rl.act(folder, url, "order", code=code, arguments={"item": "tea"})
+    assert (result.outcome, len(result.actions)) == ("solved", 1)
+    assert "orders" not in read_items(result.storage_state)
+
+
 TASKS = """
 from jaxlab.rl.envs import WebProblem
 
@@ -309,10 +324,10 @@ def test_an_interrupted_call_reports_the_state_of_the_data(folder, url, tmp_path
     lines = []
 
     def confirm(action):
-        if saved.exists():
-            raise KeyboardInterrupt
-        saved.touch()
-        return True
+        if action.startswith("type"):
+            return True
+        saved.touch()  # late, as by an autosave
+        raise KeyboardInterrupt
 
     options = {"code": code, "confirm": confirm, "log_fn": lines.append}
     with pytest.raises(KeyboardInterrupt):
