@@ -67,7 +67,7 @@ class Move(NamedTuple):
 
 
 class SlotUses:
-    """What successes with one wording did with the value in each of its slots."""
+    """The use of each slot's value in the successes that share a wording."""
 
     def __init__(self) -> None:
         self.records: set[int] = set()

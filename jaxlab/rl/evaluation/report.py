@@ -18,7 +18,7 @@ from jaxlab.rl.data_manager.store import Store
 from jaxlab.system.files import normalize_path, write_text
 
 FORMAT = 2
-"""Reports without a format left out the episodes that crashed."""
+"""Reports without a format omit the episodes that crashed."""
 
 
 class Episode(NamedTuple):

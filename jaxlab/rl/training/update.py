@@ -290,10 +290,12 @@ def _evaluate_objective(
     describe the groups' steps alone.
     """
     constants, batch = minibatch
-    objective, cap = run.objective, run.curation.importance_cap
+    objective = run.objective
+    cap = run.curation.importance_cap
     is_pooled = constants.is_pooled[:, None]
     current = jax.lax.stop_gradient(scores.logp)
-    old, reference = current, None
+    old = current
+    reference = None
     if constants.logp_old is not None:
         old = jnp.where(is_pooled, current, constants.logp_old)
     if constants.logp_ref is not None:
@@ -331,7 +333,8 @@ def _evaluate_objective(
     mismatch = jnp.where(batch.mask, jnp.abs(old - rollout), 0)
     step_mismatch = mismatch.sum(1) / jnp.maximum(batch.mask.sum(1), 1)
     is_fresh = jnp.any(batch.mask & ~jnp.isnan(batch.logp), axis=1) & (batch.lag == 0)
-    sampled, replayed = trained & ~is_pooled, trained & is_pooled
+    sampled = trained & ~is_pooled
+    replayed = trained & is_pooled
     means = {name: (steps * metrics[name], steps) for name in _LOSS_MEANS} | {
         "loss": (overall["steps"] * loss, overall["steps"]),
         "entropy": (add_up(scores.entropy, sampled), sampled.sum()),
