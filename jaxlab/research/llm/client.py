@@ -337,12 +337,12 @@ class Backend:
         prompted = "prompted_tools" in self.fallbacks
         if "max_completion_tokens" in fallbacks:
             server_compat.use_legacy_max_tokens(self._model, False)
-        sent = server_compat.normalize_messages(
-            messages,
-            "alternate_roles" in fallbacks,
-            self.options.images == "auto" and "no_images" not in fallbacks,
-            self._model.system,
-        )
+        sent = server_compat.assign_call_ids(messages, self._model.system)
+        sent = [server_compat.drop_final_reasoning(message) for message in sent]
+        if self.options.images == "no" or "no_images" in fallbacks:
+            sent = [server_compat.drop_images(message) for message in sent]
+        if "alternate_roles" in fallbacks:
+            sent = server_compat.alternate_roles(sent)
         if "single_calls" in fallbacks:
             sent = server_compat.split_parallel_calls(sent)
         params = ModelRequestParameters(

@@ -41,18 +41,27 @@ def find_fallback(
 
 
 def split_parallel_calls(messages: Sequence["ModelMessage"]) -> list["ModelMessage"]:
-    """Gives each tool call a response of its own, which its result follows."""
-    split: list[Any] = []
-    for message in messages:
-        parts: list[Any] = list(message.parts)
-        calls = split[-1].tool_calls if split and split[-1].kind == "response" else []
-        if len(calls) > 1:
-            first = [part for part in split[-1].parts if part not in calls[1:]]
-            response = split[-1] = dataclasses.replace(split[-1], parts=first)
-            for call in calls[1:]:
-                split.append(dataclasses.replace(message, parts=[parts.pop(0)]))
-                split.append(dataclasses.replace(response, parts=[call]))
-        split.append(dataclasses.replace(message, parts=parts))
+    """Gives each tool call a response of its own, which its result follows.
+
+    Requests and responses alternate in `messages`, which begin and end with a request.
+    """
+    responses = messages[1::2]
+    requests = messages[2::2]
+    split = [messages[0]]
+    for response, request in zip(responses, requests, strict=True):
+        split += _split_turn(response, request)
+    return split
+
+
+def _split_turn(response: Any, request: Any) -> list["ModelMessage"]:
+    """Splits a response and the next request, which begins with the calls' results."""
+    later_calls = response.tool_calls[1:]
+    first = [part for part in response.parts if part not in later_calls]
+    split = [dataclasses.replace(response, parts=first)]
+    for result, call in zip(request.parts, later_calls, strict=False):
+        split.append(dataclasses.replace(request, parts=[result]))
+        split.append(dataclasses.replace(response, parts=[call]))
+    split.append(dataclasses.replace(request, parts=request.parts[len(later_calls) :]))
     return split
 
 
@@ -96,46 +105,59 @@ def requires_alternation(error_text: str) -> bool:
     return "alternat" in error_text.lower()
 
 
-def normalize_messages(
-    messages: Sequence["ModelMessage"],
-    alternate_roles: bool = False,
-    send_images: bool = True,
-    provider: str = COMPATIBLE,
+def assign_call_ids(
+    messages: Sequence["ModelMessage"], provider: str
 ) -> list["ModelMessage"]:
-    """Rewrites the messages into a form that every server accepts.
+    """Gives the tool calls IDs that every server accepts.
 
-    A named `provider` gets its own tool call IDs back. Others become nine alphanumeric
+    A named `provider` gets its own IDs back. Others become nine alphanumeric
     characters, which Mistral requires; Anthropic rejects the dots in the journal's IDs.
-    `alternate_roles` merges consecutive user messages, for templates that require it.
-    Mistral's does not count tool results as a turn, so a filler response separates them
-    from a following user message. Without `send_images`, each image becomes a note.
     """
-    from pydantic_ai.messages import ModelRequest, ModelResponse, TextPart
-
     ids: dict[str, str] = {}
-    normalized: list[ModelMessage] = []
+    renamed = []
     for message in messages:
         if getattr(message, "provider_name", None) == provider != COMPATIBLE:
             for id, own_id in (message.metadata or {}).get(CALL_IDS, {}).items():
                 if own_id not in ids.values():
                     ids[id] = own_id
         parts = [_with_portable_id(part, ids) for part in message.parts]
-        if isinstance(message, ModelResponse):
-            parts = _end_with_output(parts)
-        parts = parts if send_images else [_without_image(part) for part in parts]
-        if alternate_roles and isinstance(message, ModelRequest):
-            parts = _merge_user_prompts(parts)
-            num_results = sum(part.part_kind == "tool-return" for part in parts)
-            if 0 < num_results < len(parts):
-                normalized.append(ModelRequest(parts[:num_results]))
-                normalized.append(ModelResponse([TextPart("I have read that.")]))
-                parts = parts[num_results:]
-        normalized.append(dataclasses.replace(message, parts=parts))
-    return normalized
+        renamed.append(dataclasses.replace(message, parts=parts))
+    return renamed
+
+
+def drop_final_reasoning(message: "ModelMessage") -> "ModelMessage":
+    """Drops the reasoning at a response's end, which OpenAI and Anthropic reject."""
+    if message.kind == "request":
+        return message
+    return dataclasses.replace(message, parts=_end_with_output([*message.parts]))
+
+
+def drop_images(message: "ModelMessage") -> "ModelMessage":
+    """Replaces each image by a note."""
+    return dataclasses.replace(message, parts=[*map(_without_image, message.parts)])
+
+
+def alternate_roles(messages: Sequence["ModelMessage"]) -> list["ModelMessage"]:
+    """Merges consecutive user messages, for templates that require it.
+
+    Mistral's does not count tool results as a turn, so a filler response separates them
+    from a following user message.
+    """
+    from pydantic_ai.messages import ModelRequest, ModelResponse, TextPart
+
+    alternating: list[ModelMessage] = []
+    for message in messages:
+        parts = _merge_user_prompts(message.parts)
+        num_results = sum(part.part_kind == "tool-return" for part in parts)
+        if 0 < num_results < len(parts):
+            alternating.append(ModelRequest(parts[:num_results]))
+            alternating.append(ModelResponse([TextPart("I have read that.")]))
+            parts = parts[num_results:]
+        alternating.append(dataclasses.replace(message, parts=parts))
+    return alternating
 
 
 def _end_with_output(parts: list[Any]) -> list[Any]:
-    """Drops the reasoning at a response's end, which OpenAI and Anthropic reject."""
     from pydantic_ai.messages import TextPart
 
     for i, part in reversed(list(enumerate(parts))):
