@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from jaxlab.research.llm.context import count_characters
+from jaxlab.research.types import NeedsHuman
 
 if TYPE_CHECKING:
     from pydantic_ai.messages import ModelMessage
@@ -21,32 +22,28 @@ class _Request(NamedTuple):
 
 
 class TruncationCheck:
-    """Warns once, when a conversation grows but its reported tokens do not."""
+    """Stops a study when a conversation grows but its reported tokens do not."""
 
     def __init__(self) -> None:
         self._requests: dict[object, list[_Request]] = {}
-        self._has_warned = False
 
     def check(
         self, conversation: object, messages: Sequence["ModelMessage"], tokens: int
-    ) -> str:
-        """Records a request and its reported input tokens; returns a warning or ""."""
+    ) -> None:
+        """Records a request and its reported input tokens; may raise `NeedsHuman`."""
         parts = [part for message in messages for part in message.parts]
         results = [part.content for part in parts if part.part_kind == "tool-return"]
         text = sum(len(str(x)) for x in results if not isinstance(x, list))
         new = _Request(count_characters(messages, ()), text, tokens)
         requests = self._requests.setdefault(conversation, [])
         requests.append(new)
-        if self._has_warned or not any(_lacks_tokens(old, new) for old in requests):
-            return ""
-        self._has_warned = True
-        most = max(request.tokens for request in requests)
-        return (
-            f"warning: the server reports at most {most} prompt tokens for ever longer "
-            "requests, so it seems to truncate them, and agents may lose their task; "
-            "raise its context length (for Ollama, OLLAMA_CONTEXT_LENGTH), and pass "
-            "that as --window"
-        )
+        if any(_lacks_tokens(old, new) for old in requests):
+            most = max(request.tokens for request in requests)
+            raise NeedsHuman(
+                f"the server reads at most {most} tokens of ever longer requests, so "
+                "the agents lose their task; raise its context length (for Ollama, "
+                "OLLAMA_CONTEXT_LENGTH), and resume with that as --window"
+            )
 
 
 def _lacks_tokens(old: _Request, new: _Request) -> bool:

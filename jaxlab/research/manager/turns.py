@@ -95,15 +95,9 @@ class TurnRequest:
         )
         reply = backend.request_turn(messages, tools, key, self.inbox.poll, max_tokens)
         if backend.options.base_url and not self.recording.turns:
-            self._warn_of_truncation(messages, reply.tokens_in)
+            conversation = self.session.id, frozenset(backend.fallbacks)
+            backend.truncation.check(conversation, messages, reply.tokens_in)
         return reply
-
-    def _warn_of_truncation(
-        self, messages: Sequence["ModelMessage"], tokens: int
-    ) -> None:
-        conversation = self.session.id, frozenset(self.backend.fallbacks)
-        if warning := self.backend.truncation.check(conversation, messages, tokens):
-            self.log(warning)
 
     def _record(self, kind: str, **data: object) -> None:
         session = self.session

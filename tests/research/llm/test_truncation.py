@@ -1,4 +1,4 @@
-"""A study warns of a server whose reported usage shows that it truncates requests."""
+"""A study stops at a server whose reported usage shows that it truncates requests."""
 
 import json
 
@@ -9,8 +9,8 @@ from tests.research.support.server import chat_completion, fake_server
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("limit, warnings", [(2048, 1), (10**6, 0), (0, 0)])
-def test_only_a_truncating_server_is_reported(tmp_path, limit, warnings):
+@pytest.mark.parametrize("limit, truncates", [(2048, True), (10**6, False), (0, False)])
+def test_only_a_truncating_server_stops_a_study(tmp_path, limit, truncates):
     """With a limit of 0, the server reports no usage."""
 
     def answer(body):
@@ -23,12 +23,11 @@ def test_only_a_truncating_server_is_reported(tmp_path, limit, warnings):
         arguments = {"path": "journal.jsonl", "offset": len(body["messages"])}
         return chat_completion(("read", arguments), usage=usage)
 
-    log = []
     settings = research.Settings(research.Budget(turns=6))
     with fake_server(answer) as (url, requests):
         model = research.ModelOptions("openai:local", url)
-        research.run(
-            "Why?", tmp_path, model=model, settings=settings, log_fn=log.append
-        )
-    assert len(requests) == 6
-    assert sum("seems to truncate" in line for line in log) == warnings
+        outcome = research.run("Why?", tmp_path, model=model, settings=settings)
+    if truncates:
+        assert outcome.code == 5 and "OLLAMA_CONTEXT_LENGTH" in outcome.why
+    else:
+        assert outcome.status == "budget" and len(requests) == 6
