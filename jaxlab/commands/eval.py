@@ -29,7 +29,7 @@ import tyro
 
 from jaxlab.errors import ConfigError
 from jaxlab.system import logs
-from jaxlab.system.files import normalize_path
+from jaxlab.system.files import normalize_path, require_local
 from jaxlab.system.flags import parse_options, program_name
 
 logger = logs.get_logger(__name__)
@@ -115,26 +115,36 @@ class AgentEvaluation:
     """
 
 
+@dataclasses.dataclass(frozen=True)
+class _AnyEvaluation(Evaluation, AgentEvaluation):
+    """The options of both kinds, by which the folder is told from their values."""
+
+    folder: tyro.conf.Positional[str] = ""  # pyright: ignore[reportIncompatibleVariableOverride]
+
+
 def main(arguments: list[str]) -> None:
     """Evaluates a language model or an agent, and prints the result as JSON."""
-    from jaxlab import config
-    from jaxlab.storage import as_path, require_local
-
-    folder = next((a for a in arguments if not a.startswith("-")), "")
-    config_path = as_path(folder) / "config.json"
-    # If the run is missing, report that instead of the options that depend on its kind.
-    has_folder = config_path.is_file() or arguments[:1] == [folder]
-    agent = has_folder and not (
-        _is_hf_checkpoint(folder) or isinstance(config.load(config_path), config.Run)
-    )
-    if agent:
+    prog = program_name("eval")
+    without_help = [x for x in arguments if x not in ("-h", "--help")]
+    folder = parse_options(_AnyEvaluation, without_help, prog).folder
+    if folder and _is_agent(folder):
         require_local(folder, "an agent's run folder")
-    kind = AgentEvaluation if agent else Evaluation
-    options = parse_options(kind, arguments, program_name("eval"))
-    evaluate = evaluate_tasks if options.tasks else evaluate_loss
-    result = evaluate_agent(options) if agent else evaluate(options)
+        result = evaluate_agent(parse_options(AgentEvaluation, arguments, prog))
+    else:
+        options = parse_options(Evaluation, arguments, prog)
+        result = evaluate_tasks(options) if options.tasks else evaluate_loss(options)
     json.dump(result, sys.stdout, indent=1)
     print()
+
+
+def _is_agent(folder: str) -> bool:
+    """Returns whether a run is an agent's; raises UserError if there is no run."""
+    from jaxlab import config
+    from jaxlab.storage import as_path
+
+    if _is_hf_checkpoint(folder):
+        return False
+    return not isinstance(config.load(as_path(folder) / "config.json"), config.Run)
 
 
 def _is_hf_checkpoint(folder: str | Path) -> bool:

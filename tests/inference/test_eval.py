@@ -44,6 +44,12 @@ def evaluate(run, capsys):
     return call
 
 
+@pytest.mark.parametrize("flags", ["--batches 1", "--seeds 1:2", "--check"])
+def test_folder_may_follow_the_options_of_either_kind(tmp_path, flags):
+    with pytest.raises(UserError, match="no_run"):
+        run_command(["eval", *flags.split(), str(tmp_path / "no_run")])
+
+
 @pytest.mark.slow
 def test_entire_file_is_evaluated(evaluate, run, tmp_path):
     text = " ".join(WORDS * 20)
