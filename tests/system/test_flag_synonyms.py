@@ -44,10 +44,15 @@ def test_synonyms_compose_with_other_flags():
 
 
 def test_only_a_flag_with_another_meaning_is_warned_of(capsys):
-    flags = "--gradient_accumulation_steps=2 --learning_rate 0.5 --seq-len 32 --dry-run"
+    flags = "--max_length=32 --learning_rate 0.5 --dry-run"
     run_command(["train", "gpt_tiny", *flags.split()])
     (warning,) = capsys.readouterr().err.splitlines()
-    assert warning.startswith("warning: --gradient_accumulation_steps is taken as")
+    assert warning.startswith("warning: --max_length is taken as")
+
+
+def test_accumulation_that_would_multiply_the_batch_is_refused():
+    with pytest.raises(ConfigError, match="pass --grad-accum-steps, .* --batch-size"):
+        config.parse("gpt_tiny --gradient_accumulation_steps 8".split())
 
 
 def test_own_field_has_precedence():

@@ -17,7 +17,6 @@ SYNONYMS = {
     "dataset_name": "data.corpus",
     "dataset_text_field": "data.text-field",
     "eval_interval": "evaluate.every",
-    "gradient_accumulation_steps": "grad-accum-steps",
     "learning_rate": "optimizer.lr",
     "log_period": "log-every",
     "logging_steps": "log-every",
@@ -43,14 +42,7 @@ _PACKED_LENGTH = (
     "is the length of a sequence into which examples are packed, so a step can train "
     "on more examples than --batch-size"
 )
-DIFFERENCES = {
-    "gradient_accumulation_steps": (
-        "splits --batch-size into micro-batches, whereas other trainers multiply the "
-        "batch by it; set --batch-size to the sequences of a whole optimizer step"
-    ),
-    "max_length": _PACKED_LENGTH,
-    "max_seq_length": _PACKED_LENGTH,
-}
+DIFFERENCES = {"max_length": _PACKED_LENGTH, "max_seq_length": _PACKED_LENGTH}
 """The meaning here of those synonyms that differ from the other trainer's flag."""
 
 _HINTS = {
@@ -61,6 +53,8 @@ _HINTS = {
     "eval_steps eval_strategy": "--evaluate.every for the steps between evaluations, "
     "or --evaluate.batches for the size of one",
     "fsdp deepspeed": "--mesh.fsdp, the number of devices that share the weights",
+    "gradient_accumulation_steps": "--grad-accum-steps, which divides the batch and "
+    "does not multiply it, with --batch-size for the sequences of a whole step",
     "gradient_checkpointing remat_policy": "--model.remat block or dots",
     "load_in_4bit load_in_8bit": "--frozen-dtype int8, together with --lora.rank",
     "load_parameters_path": "--init.path, a Hugging Face model or a jaxlab run",
