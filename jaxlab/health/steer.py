@@ -94,6 +94,8 @@ class Job(NamedTuple):
     """Readmitted slots with which the job has not yet run at its healthy speed."""
     barred: tuple[Slot, ...] = ()
     """Evicted slots that no test can clear: they corrupted data or failed probation."""
+    corrupt: tuple[Slot, ...] = ()
+    """Barred slots that corrupted data, and so do not even fill in for a lost host."""
     suspects: tuple[tuple[int, Slot, float], ...] = ()
     """The rank, slot and slowdown of each straggler that has just been evicted."""
     workload: tuple[tuple[int, float], ...] = ()
@@ -622,14 +624,16 @@ def next_members(
 ) -> tuple[Slot, ...]:
     """Returns the next generation's slots, minus some ranks and trimmed to `sizes`.
 
-    Evicted slots fill in only if lost hosts have left too few others to run at all.
+    Evicted slots fill in only if lost hosts have left too few others to run at all, and
+    never if they have corrupted data.
     """
     excluded = {job.members[rank] for rank in without}
     slots = [slot for slot in (*job.members, *job.spares) if slot not in excluded]
     members = _select_usable(slots, job, config)
     if without:
         return members
-    for slot, _ in sorted(job.evicted, key=lambda eviction: eviction[0] in job.barred):
+    reserve = [slot for slot, _ in job.evicted if slot not in job.corrupt]
+    for slot in sorted(reserve, key=job.barred.__contains__):
         if len(members) >= max(config.least, 1):
             break
         slots.append(slot)
@@ -695,6 +699,7 @@ def apply_restart(job: Job, action: Action, now: float, step: int) -> Job:
         asked="",
         probation=(*job.probation, *untested),
         barred=(*job.barred, *barred),
+        corrupt=(*job.corrupt, *action.evict) if is_corrupt else job.corrupt,
         suspects=tuple(suspects) or job.suspects,
     )
 
@@ -726,5 +731,6 @@ def from_json(rows: Mapping[str, Any]) -> Job:
         retries=retries.from_json(rows.get("retries", Retries())),
         probation=read_slots(rows.get("probation", ())),
         barred=read_slots(rows.get("barred", ())),
+        corrupt=read_slots(rows.get("corrupt", ())),
         workload=tuple((rank, seconds) for rank, seconds in rows.get("workload", ())),
     )

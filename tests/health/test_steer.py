@@ -163,6 +163,14 @@ def test_evicted_slot_fills_in_if_the_job_cannot_run_otherwise():
     assert (action.kind, action.members) == ("restart", SLOTS[:1])
 
 
+@pytest.mark.parametrize(("kind", "left"), [(Kind.CORRUPT, 0), (Kind.FROZEN, 1)])
+def test_slot_that_corrupted_data_does_not_fill_in(kind, left):
+    job = Job((SLOTS[0], SPARE, Slot("b", 1)))
+    job, action = decide_repeatedly(diagnose(kind, (0,)), job=job)
+    job = apply_restart(job, action, 2.0, 10)._replace(absent=frozenset("b"))
+    assert next_members(job, (), SteerConfig()) == SLOTS[:left]
+
+
 def test_programs_own_error_undoes_a_readmission():
     failures = [(0, at_step(-1, is_program_error=True))] * 2
     job = fail_in_turn(JOB._replace(probation=SLOTS[:1]), Kind.CRASH, *failures)
