@@ -148,10 +148,16 @@ def test_optimizers_copy_follows_the_parameters(library):
     np.testing.assert_allclose(copy, initial + 3, rtol=1e-6)
 
 
-def test_copy_that_matches_no_parameter_is_reported(caplog):
+def test_copy_that_matches_no_parameter_is_refused():
     trees = {"w": jnp.ones(3)}, SCHEDULE_FREE.init({"other": jnp.ones(3)})
-    streaming_loop._build_view(trees, [True])
-    assert "match no parameter" in caplog.text
+    with pytest.raises(ConfigError, match="match no parameter"):
+        streaming_loop._build_view(trees, [True])
+
+
+def test_copy_of_a_weight_that_the_island_keeps_to_itself_is_accepted():
+    shared = {"w": jnp.ones(3)}
+    trees = shared, SCHEDULE_FREE.init(shared | {"head": jnp.ones(2)})
+    assert streaming_loop._build_view(trees, [True]).names == ["w"]
 
 
 @pytest.mark.slow
