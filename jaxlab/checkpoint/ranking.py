@@ -26,7 +26,7 @@ def _read_tags(folder: AnyPath) -> list[str]:
     try:
         if records.is_continuation(folder):  # this step may have had no metrics
             return records.read_record(folder).get("metric_tags", [])
-        if not (folder / layout.ORBAX_METRICS).is_file():
+        if not layout.is_listed(folder / layout.ORBAX_METRICS):
             return []
         metrics = json.loads((folder / layout.ORBAX_METRICS).read_bytes())
     except ValueError:

@@ -48,6 +48,7 @@ from jaxlab.research.stored_plan import StoredPlan
 from jaxlab.research.tool import Context, tool
 from jaxlab.research.types import Arm, Comparison, Plan, ToolError
 from jaxlab.system import logs
+from jaxlab.system.files import exists
 
 logger = logs.get_logger(__name__)
 STEP_TIME = "time/step"
@@ -343,7 +344,7 @@ def update_repository(context: Context) -> None:
     workspace = context.workspace
     repository = Repository(context.workspace)
     attempts = fold_attempts(context.events())
-    if not repository.path.exists():
+    if not exists(repository.path):
         if workspace.exists("snapshot.json"):  # an earlier release's copy of the code
             repository.create(
                 workspace.root / patches.SNAPSHOT, workspace.read_json("snapshot.json")

@@ -35,7 +35,7 @@ from jaxlab.research.storage.state import Study, fold_events
 from jaxlab.research.storage.workspace import Workspace, open_workspace
 from jaxlab.research.types import Budget, to_jsonable
 from jaxlab.system import logs
-from jaxlab.system.files import normalize_path
+from jaxlab.system.files import exists, normalize_path
 from jaxlab.system.package import shipped_configs
 
 logger = logs.get_logger(__name__)
@@ -88,9 +88,9 @@ def run(
         StudyOutcome(code=3, status='budget', why='turns: 0 of 0')
     """
     journal = normalize_path(workspace) / "journal.jsonl"
-    if journal.exists() and not _has_progress(journal):
+    if exists(journal) and not _has_progress(journal):
         journal.rename(journal.with_name(f"unread-{time.time_ns()}.jsonl"))
-    if journal.exists():
+    if exists(journal):
         raise UserError(
             f"{workspace} already holds a study; continue it with `jaxlab research "
             f"resume {workspace}`, or choose another --workspace"
@@ -217,7 +217,7 @@ def locate_successor(workspace: str | Path) -> Path:
     """Returns the folder in which `resume` has continued a study, or else its own."""
     ws = open_workspace(workspace)
     successor = Path(f"{ws.root}{_SUCCESSOR}")
-    if ws.format != study_format.LATEST and (successor / "journal.jsonl").exists():
+    if ws.format != study_format.LATEST and exists(successor / "journal.jsonl"):
         past = read_journal(successor / "journal.jsonl")[0].data["options"]["past"]
         if str(ws.root) in [study["study"] for study in past]:
             return successor

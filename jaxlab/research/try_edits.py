@@ -28,6 +28,7 @@ from jaxlab.research.statistics.attempts import (
 from jaxlab.research.stored_plan import StoredPlan
 from jaxlab.research.tool import Context
 from jaxlab.research.types import ToolError
+from jaxlab.system.files import is_file
 
 
 class Undo(NamedTuple):
@@ -217,7 +218,7 @@ class Edits:
 
     def _read_working_tree(self, edits: Iterable[Edit]) -> Entries:
         names = {name for edit in edits for name in edit.list_files()}
-        present = [name for name in sorted(names) if (self.root / name).is_file()]
+        present = [name for name in sorted(names) if is_file(self.root / name)]
         return self._repository.hash_files(self.root, present)
 
     def list_other_work(self, attempt: Attempt) -> list[str]:

@@ -41,7 +41,7 @@ from jaxlab.research.storage.workspace import (
 from jaxlab.research.tool import Context
 from jaxlab.research.types import ToolError
 from jaxlab.system import logs
-from jaxlab.system.files import normalize_path
+from jaxlab.system.files import exists, normalize_path
 
 __all__ = ["apply", "compare", "confirm", "facts", "open", "paper", "retract"]
 __all__ += ["try_", "verify"]
@@ -102,7 +102,7 @@ def open(
     arguments = dict(locals())
     del arguments["workspace"]
     journal = normalize_path(workspace) / "journal.jsonl"
-    events = read_journal(journal) if journal.exists() else []
+    events = read_journal(journal) if exists(journal) else []
     study = fold_events(events)
     has_baseline = bool(fold_attempts(events))
     stored = study.options.get("arguments")

@@ -6,6 +6,7 @@ import fcntl
 import functools
 import os
 import re
+import stat
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
@@ -14,6 +15,7 @@ from jaxlab.errors import ConfigError, UserError
 
 FLOCK_BUSY = errno.EWOULDBLOCK, errno.EACCES
 """The errors of `flock` that mean that another process holds the lock."""
+_ABSENT = errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG
 # `pathlib` collapses "s3://" to "s3:/", so well-known schemes count with one slash.
 _URL = re.compile(
     r"\s*([a-z][a-z0-9+.-]+://|(s3a?|gc?s|r2|az|abfss?|hdfs|hf|https?|file):/)",
@@ -76,6 +78,34 @@ def require_local(path: object, what: str) -> Path:
             "file system"
         )
     return normalize_path(str(path))
+
+
+def exists(path: Path) -> bool:
+    """Returns whether a path exists; raises UserError if that cannot be read.
+
+    `Path.exists` returns False after any error, such as a denied permission or a
+    network file system's timeout. That is no reason to delete or to start afresh.
+    """
+    return _read_mode(path) != 0
+
+
+def is_file(path: Path) -> bool:
+    """Returns whether a path is a regular file; raises like `exists`."""
+    return stat.S_ISREG(_read_mode(path))
+
+
+def _read_mode(path: Path) -> int:
+    try:
+        return path.stat().st_mode
+    except OSError as error:
+        raise_unless_absent(error, path)
+        return 0
+
+
+def raise_unless_absent(error: OSError, path: Path) -> None:
+    """Raises UserError unless the failure of a look-up proves that a path is absent."""
+    if error.errno not in _ABSENT:
+        raise UserError(f"cannot read {path}: {error.strerror}") from error
 
 
 def check_writable(folder: Path) -> None:

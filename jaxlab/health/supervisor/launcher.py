@@ -19,6 +19,7 @@ from jaxlab.health.supervisor.membership import Roster
 from jaxlab.health.supervisor.reporting.event_log import EventLog
 from jaxlab.health.types import format_list
 from jaxlab.health.worker import FALLBACK_SIZES_ENV
+from jaxlab.system.files import exists
 from jaxlab.system.host_devices import SlotDevices, describe_division
 
 TAKEOVER_WAIT_S = 5.0
@@ -57,7 +58,7 @@ class Launcher:
     def connect(self, hosts: Mapping[str, int], timeout: float) -> None:
         """Waits for the agents of `hosts`; raises `UserError` if none connects."""
         self._hosts = hosts
-        grace = TAKEOVER_WAIT_S if self._job_file.exists() else 0.0
+        grace = TAKEOVER_WAIT_S if exists(self._job_file) else 0.0
         connected = self._roster.wait_for_agents(list(hosts), timeout, grace)
         if not connected:
             raise UserError(f"no agent connected within {timeout:g} s: check the hosts")
@@ -65,7 +66,7 @@ class Launcher:
 
     def adopt(self) -> Job | None:
         """Returns the job of a previous supervisor, if its workers still run."""
-        if not self._job_file.exists():
+        if not exists(self._job_file):
             return None
         job = steer.from_json(json.loads(self._job_file.read_text()))
         if not self._roster.adopt(job.generation, job.members):

@@ -27,6 +27,7 @@ from typing import Any
 from jaxlab.research.patching import sandbox, tampering
 from jaxlab.research.storage.workspace import REPOSITORY, Workspace
 from jaxlab.research.types import ToolError
+from jaxlab.system.files import is_file
 
 TEST_PATTERNS = "tests/*", "test_*.py", "*/test_*.py", "*_test.py", "*conftest.py"
 TEST_CONFIG_PATTERNS = "pyproject.toml", "pytest.ini", "tox.ini", "setup.cfg", "*.pth"
@@ -94,7 +95,7 @@ def project_files(root: Path) -> list[str]:
     folders = {*(parent for name in names for parent in PurePosixPath(name).parents)}
     studies = tuple(f"{f}/" for f in folders if (root / f / JOURNAL).exists())
     paths = {name: root / name for name in names if not name.startswith(studies)}
-    return [name for name, p in paths.items() if p.is_file() and not p.is_symlink()]
+    return [name for name, p in paths.items() if not p.is_symlink() and is_file(p)]
 
 
 def edits_to_diff(

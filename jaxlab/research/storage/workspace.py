@@ -34,7 +34,7 @@ from typing import Any
 from jaxlab.errors import UserError
 from jaxlab.research.study_format import StudyFormat, read_format
 from jaxlab.research.types import Ref, ToolError, to_jsonable
-from jaxlab.system.files import require_local
+from jaxlab.system.files import raise_unless_absent, require_local
 
 FOLDERS = (
     *("plans", "runs", "facts", "notes", "agents", "blobs", "figures", "paper"),
@@ -105,6 +105,7 @@ class Workspace:
                 except FileNotFoundError:
                     raise ToolError(f"there is no {relative!r}") from None
                 except OSError as error:
+                    raise_unless_absent(error, self.root / relative)
                     raise PathError(
                         f"{relative!r}: {part} is a link or no folder"
                     ) from error
@@ -141,12 +142,15 @@ class Workspace:
             raise ToolError(f"{relative!r} is not JSON: {error}") from None
 
     def exists(self, relative: str) -> bool:
-        """Returns whether the path is a regular file."""
+        """Returns whether the path is a regular file; `UserError` if unreadable."""
         try:
             with self._open_parent(relative) as (folder, name):
                 mode = os.stat(name, dir_fd=folder, follow_symlinks=False).st_mode
                 return stat.S_ISREG(mode)
-        except ToolError, OSError:
+        except ToolError:
+            return False
+        except OSError as error:
+            raise_unless_absent(error, self.root / relative)
             return False
 
     def write_bytes(self, relative: str, body: bytes) -> Ref:

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from jaxlab.errors import UserError
 from jaxlab.system import channel
+from jaxlab.system.files import exists
 from jaxlab.system.package import jaxlab_command
 
 
@@ -20,7 +21,7 @@ def load_or_create_keys(folder: Path, address: str, port: int) -> channel.Keys:
     Port 0 keeps the previous port, or picks a free one.
     """
     path = folder / "master.key"
-    previous = channel.read_keys(path) if path.exists() else None
+    previous = channel.read_keys(path) if exists(path) else None
     if previous is not None:
         port = port or int(previous.address.rpartition(":")[2])
         keys = previous._replace(address=f"tcp://{address}:{port}")
