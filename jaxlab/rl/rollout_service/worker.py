@@ -10,7 +10,7 @@ import hashlib
 import os
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -55,16 +55,12 @@ class _Weights(NamedTuple):
     sha256: str | None = None
 
 
-def worker_main(
-    spec: WorkerSpec, load: Callable[[str, str, Any], Any] = load_weights
-) -> None:
-    """Serves actions until it receives "stop"; `load` is as `load_weights`."""
+def worker_main(spec: WorkerSpec) -> None:
+    """Serves actions until it receives "stop"."""
     # On a CPU, the workers share the cores with the trainer and the environments.
     os.environ["XLA_FLAGS"] = (
         os.environ.get("XLA_FLAGS", "") + " --xla_cpu_multi_thread_eigen=false"
     )
-    if load is load_weights:  # reads the frozen weights only once
-        load = partial(load_weights, cache={})
     server = PolicyServer(spec)
     weights = _Weights()
     parent = os.getppid()
@@ -111,7 +107,7 @@ def worker_main(
                 served = served + size
                 batches = batches + 1
             if to_load is not None and not queue:  # earlier requests go first
-                weights = _load(server, weights, to_load, spec.run.out, load)
+                weights = _load(server, weights, to_load, spec.run.out)
                 loaded = protocol.Loaded(name=spec.name, version=weights.version)
                 channel.send("loaded", loaded)
                 to_load = None
@@ -141,6 +137,7 @@ class PolicyServer:
         )
         self.template = jax.eval_shape(self.policy.init, jax.random.key(0))
         self.compiled = False
+        self._frozen: dict[str, Any] = {}  # these weights are read only once
         devices = jax.local_devices()  # the trainer uses the first ones
         self.device = devices[-1 - self.index % len(devices)]
         derive_keys = partial(derive_step_keys, jax.random.key(run.seed))
@@ -205,10 +202,11 @@ class PolicyServer:
             del self._prefilled[next(iter(self._prefilled))]
         return state
 
-    def load_params(self, load: Callable[[optax.Params], optax.Params]) -> optax.Params:
-        """Calls `load(template)` without allocating on the trainer's device."""
+    def load_params(self, path: str, sha256: str) -> optax.Params:
+        """Reads published weights without allocating on the trainer's device."""
         with jax.default_device(self.device):
-            return jax.device_put(load(self.template), self.device)
+            params = load_weights(path, sha256, self.template, self._frozen)
+            return jax.device_put(params, self.device)
 
     def warm_up(self, params: optax.Params) -> None:
         """Compiles the policy for every bucket size."""
@@ -254,11 +252,7 @@ class PolicyServer:
 
 
 def _load(
-    server: PolicyServer,
-    current: _Weights,
-    request: dict[str, Any],
-    folder: str,
-    load: Callable[[str, str, Any], Any],
+    server: PolicyServer, current: _Weights, request: dict[str, Any], folder: str
 ) -> _Weights:
     """Returns the requested weights, or the current ones if those were pruned."""
     version = request["version"]
@@ -267,7 +261,7 @@ def _load(
         return current
     path = f"{folder}/{request['path']}"
     try:
-        params = server.load_params(partial(load, path, sha256))
+        params = server.load_params(path, sha256)
     except FileNotFoundError:
         time.sleep(0.1)  # the coordinator may request it again
         return current

@@ -96,7 +96,7 @@ def test_without_workers_requests_wait():
 
 
 @pytest.mark.slow
-def test_workers_use_different_devices_and_agree():
+def test_workers_use_different_devices_and_agree(monkeypatch):
     run = RLRun(policy=TinyPolicy(), rollout=Rollout(buckets=(2,)))
     with contextlib.closing(make_env(run.envs)) as env:
         space, (observation, _) = env.observation_space, env.reset(seed=1)
@@ -107,12 +107,13 @@ def test_workers_use_different_devices_and_agree():
     for index in 0, 1, 8:  # there are 8 devices
         server = PolicyServer(WorkerSpec(f"w{index}", index, None, run, space))
 
-        def load(template, server=server):
+        def load(path, sha256, template, cache, server=server):
             params = jax.jit(server.policy.init)(jax.random.key(0))
             used.extend(jax.tree.leaves(params)[0].devices())
             return params
 
-        params = server.load_params(load)
+        monkeypatch.setattr(worker_module, "load_weights", load)
+        params = server.load_params("weights/0.safetensors", "")
         (answer,) = server(params, batch, 0)
         answers.append([answer["tokens"].tolist(), answer["logp"].tolist()])
     devices = jax.local_devices()
@@ -310,12 +311,13 @@ def test_slow_compilation_does_not_time_out_worker(monkeypatch, tmp_path):
     space = make_env(Envs()).observation_space
     spec = WorkerSpec("worker0", 0, messages.new_keys(), run, space)
 
-    def load(path, sha256, template):
+    def load(path, sha256, template, cache):
         clock.now += 2 * worker_module.COORDINATOR_TIMEOUT_S
         return jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), template)
 
+    monkeypatch.setattr(worker_module, "load_weights", load)
     with messages.listen(spec.keys) as channel:
-        thread = threading.Thread(target=worker_module.worker_main, args=(spec, load))
+        thread = threading.Thread(target=worker_module.worker_main, args=(spec,))
         thread.start()
         kinds = []
         while kinds[-2:] != ["loaded", "beat"]:  # it checks the timeout after a beat
