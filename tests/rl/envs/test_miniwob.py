@@ -331,16 +331,12 @@ env.close()
 
 
 @needs_browser
-def test_render_marks_the_pointer():
+def test_render_returns_the_screenshot():
     with contextlib.closing(
         MiniWoBEnv("click-test-2", render_mode="rgb_array", timeout=TIMEOUT_S)
     ) as env:
-        env.reset(seed=0)
-        before = env.render()
-        env.step(Action(Kind.CLICK, (0.5, 0.9)).to_dict())
-        changed = np.argwhere((env.render() != before).any(2)).mean(0)
-    assert before.shape == (210, 160, 3)
-    assert np.allclose(changed, (189, 80), atol=1)
+        observation, _ = env.reset(seed=0)
+        assert np.array_equal(env.render(), observation["image"])
 
 
 # ---------------------------------------------------------- crashes and shutdown

@@ -142,7 +142,7 @@ class MiniWoBEnv(PageEnv):
         max_steps: steps before an episode is truncated; None: the task's limit.
         shuffled: use another seed's instruction, both on the page and in the
             observation; also an option of `reset`.
-        render_mode: "rgb_array" (the page, with the last pointer position) or None.
+        render_mode: "rgb_array" (the page) or None.
         timeout: seconds per step before the page is considered hung.
         words: length to which instructions are padded or truncated, in tokens. A
             smaller value makes the policy faster.
@@ -174,7 +174,6 @@ class MiniWoBEnv(PageEnv):
         self.shuffled = shuffled
         self.timeout = timeout
         self.held_out = held_out
-        self._pointer: tuple[float, float] | None = None
         self._hovering = False
         self._tab: Tab | None = None
         self._loaded_task = ""
@@ -200,7 +199,6 @@ class MiniWoBEnv(PageEnv):
         self.task = task
         self.shuffled = options.get("shuffled", self.shuffled)
         self._start_episode(seed)
-        self._pointer = None
         try:
             self._sample_problem()
         except Crash:
@@ -221,9 +219,6 @@ class MiniWoBEnv(PageEnv):
         then lost.
         """
         parsed, clipped = self._parse_step(action)
-        if isinstance(parsed, Action):
-            uses_pointer = parsed.kind <= Kind.DRAG or parsed.kind in _SCROLLS
-            self._pointer = parsed.xy if uses_pointer else None
         limit = self.max_steps or TASKS.get(self.task, miniwob_tasks.DEFAULT_STEP_LIMIT)
         try:
             done = self._execute(parsed)
@@ -258,12 +253,6 @@ class MiniWoBEnv(PageEnv):
         """Returns the page's clickable elements, from the DOM; may raise `Crash`."""
         script = labels.find_elements_js(WIDTH, HEIGHT)
         return self._require_tab().evaluate(script, self.timeout)
-
-    def render(self) -> Any:
-        """Returns the page after the last action, as uint8 [210, 160, 3]."""
-        if self.render_mode is None:
-            return None
-        return draw_pointer(self._image, self._pointer)
 
     def abort(self) -> None:
         """Closes the tab from another thread, so that a blocked call raises `Crash`."""
