@@ -22,6 +22,7 @@ from jaxlab.rl.envs import elements
 from jaxlab.rl.envs.api import action_space, observation_space
 from jaxlab.rl.envs.elements import Element, Page, PastAction
 from jaxlab.rl.envs.gestures import ElementAction
+from jaxlab.rl.notices import warn_once
 from jaxlab.rl.policies.vlm import element_format, name_format
 from jaxlab.rl.policies.vlm import policy as vlm_policy
 from jaxlab.rl.policies.vlm.response_tree import ROOT, build_tree
@@ -155,8 +156,7 @@ def test_numbered_format_has_the_new_kinds_and_rejects_spans():
 
 @pytest.mark.slow
 def test_any_page_fits_and_overflow_is_reported(caplog):
-    name_format._warn_of_overflow.cache_clear()
-    name_format._warn_of_truncation.cache_clear()
+    warn_once.cache_clear()
     rng = Random(0)
     pieces = "", " ", "a", "ab", "東", "\ud83d", '"', "\n", " #1"
     for length in (1, 9, 40):

@@ -19,6 +19,7 @@ from jaxlab.rl.envs.elements import (
     resolve_text,
 )
 from jaxlab.rl.envs.gestures import ElementAction
+from jaxlab.rl.notices import warn_once
 from jaxlab.rl.policies.element import actions, lexicon, policy, records, table, words
 from jaxlab.rl.policies.element.features import PageEncoder
 
@@ -48,7 +49,7 @@ def test_a_long_quotation_can_still_be_typed(caplog):
     text = " ".join(["word"] * 100)
     assert split(f'Post "{text}" now') == ["Post", '"', text, '"', "now"]
     assert not caplog.text
-    words._warn_of_length.cache_clear()
+    warn_once.cache_clear()
     assert len(split(text)) == words.MAX_WORDS
     assert "cannot type the rest" in caplog.text
 

@@ -2,7 +2,6 @@
 
 import contextlib
 import fcntl
-import functools
 import hashlib
 import os
 import tempfile
@@ -29,9 +28,7 @@ from jaxlab.rl.envs.web.storage_state import (
     load_storage_state,
 )
 from jaxlab.rl.envs.web.windows import Windows
-from jaxlab.system import logs
-
-logger = logs.get_logger(__name__)
+from jaxlab.rl.notices import warn_once
 
 STEP_LIMIT = 30
 WINDOW_SIZE = (720, 1280)
@@ -401,15 +398,10 @@ class WebAppEnv(PageEnv):
         for origin in list(blocked):
             if origin not in self.blocked_origins:
                 self.blocked_origins += (origin,)
-                _warn_of_blocked_origin(origin)
-
-
-@functools.cache
-def _warn_of_blocked_origin(origin: str) -> None:
-    logger.warning(
-        f"blocked the page's requests to {origin}; if the application needs them, add "
-        "that address to origins"
-    )
+                warn_once(
+                    f"blocked the page's requests to {origin}; if the application "
+                    "needs them, add that address to origins"
+                )
 
 
 @contextlib.contextmanager

@@ -3,7 +3,6 @@
 Format: https://playwright.dev/python/docs/api/class-browsercontext
 """
 
-import functools
 import json
 import math
 import os
@@ -14,10 +13,8 @@ from urllib.parse import urlsplit
 
 from jaxlab.errors import ConfigError
 from jaxlab.rl.envs.web.chromium import parse_origin
-from jaxlab.system import logs
+from jaxlab.rl.notices import warn_once
 from jaxlab.system.files import normalize_path
-
-logger = logs.get_logger(__name__)
 
 StorageSource = str | os.PathLike[str] | Mapping[str, Any]
 """The path of a JSON file, or its content."""
@@ -66,7 +63,7 @@ def load_storage_state(source: StorageSource, origins: Sequence[str]) -> Storage
     for cookie in state.cookies:
         if cookie.get("expires", math.inf) < time.time():
             name = cookie["name"]
-            _warn_once(f"{label}: the cookie {name!r} has expired; log in again")
+            warn_once(f"{label}: the cookie {name!r} has expired; log in again")
     return state
 
 
@@ -160,10 +157,5 @@ def _select_origins(
                 f"{label} is for {others}, but the application is at {origins[0]}; "
                 "use the same host and port in both"
             )
-        _warn_once(f"{label}: its entries for {others} are unused; see origins")
+        warn_once(f"{label}: its entries for {others} are unused; see origins")
     return StorageState(cookies, items)
-
-
-@functools.cache
-def _warn_once(message: str) -> None:
-    logger.warning(message)

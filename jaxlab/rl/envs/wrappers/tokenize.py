@@ -1,6 +1,5 @@
 """Tokenizes instructions for a policy with a pretrained language model."""
 
-import functools
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -11,9 +10,7 @@ from gymnasium import spaces
 
 from jaxlab.rl.envs.api import PAD
 from jaxlab.rl.envs.vocabulary import MAX_CHARACTERS
-from jaxlab.system import logs
-
-logger = logs.get_logger(__name__)
+from jaxlab.rl.notices import warn_once
 
 
 class TokenizeInstruction(gymnasium.ObservationWrapper):
@@ -36,7 +33,11 @@ class TokenizeInstruction(gymnasium.ObservationWrapper):
     def observation(self, observation: dict[str, Any]) -> dict[str, Any]:
         """Tokenizes the text; ids are offset by 1, so that 0 is padding."""
         if getattr(self.unwrapped, "full_text", "") not in observation["text"]:
-            _warn_of_ascii()
+            warn_once(
+                f"the policy sees only an instruction's first {MAX_CHARACTERS} "
+                "characters, in ASCII; for all of it, set policy.prompt or use a "
+                "policy that acts by element"
+            )
         ids = [int(token) + 1 for token in self.tokenizer.encode(observation["text"])]
         return observation | {"instruction": pad_instruction(ids, self.length)}
 
@@ -44,21 +45,9 @@ class TokenizeInstruction(gymnasium.ObservationWrapper):
 def pad_instruction(ids: Sequence[int], length: int) -> np.ndarray:
     """Pads or truncates token ids to int32 [length]; warns once if it truncates."""
     if len(ids) > length:
-        _warn_of_truncation(length)
+        warn_once(
+            f"an instruction is longer than envs.tokens {length}, so the policy does "
+            "not see its end; increase it (`jaxlab env check` shows what the policy "
+            "sees)"
+        )
     return np.array([*ids[:length], *[PAD] * (length - len(ids))], np.int32)
-
-
-@functools.cache
-def _warn_of_truncation(length: int) -> None:
-    logger.warning(
-        f"an instruction is longer than envs.tokens {length}, so the policy does not "
-        "see its end; increase it (`jaxlab env check` shows what the policy sees)"
-    )
-
-
-@functools.cache
-def _warn_of_ascii() -> None:
-    logger.warning(
-        f"the policy sees only an instruction's first {MAX_CHARACTERS} characters, in "
-        "ASCII; for all of it, set policy.prompt or use a policy that acts by element"
-    )

@@ -2,7 +2,7 @@
 
 import functools
 
-from jaxlab.rl.envs.elements import DECLINE, Page, list_actions, resolve_text
+from jaxlab.rl.envs.elements import DECLINE, Element, Page, list_actions, resolve_text
 from jaxlab.rl.envs.gestures import ElementAction
 from jaxlab.rl.policies.element.lexicon import STOP_WORDS
 from jaxlab.rl.policies.element.matching import split_words
@@ -66,3 +66,9 @@ def _warn_of_overflow(limit: int) -> None:
         f"a page has more valid actions than envs.max_actions {limit}, so the policy "
         "can neither choose nor clone the others; increase it"
     )
+
+
+def choose_label(element: Element) -> str:
+    """Returns the name; else the text beside a field, or the markup of an icon."""
+    is_field = "editable" in element.state or element.options or element.value
+    return element.name or (element.context if is_field else "") or element.hint

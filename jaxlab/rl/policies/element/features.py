@@ -27,7 +27,7 @@ turn every word toward the topic, which a request shares with its negation.
 import functools
 import threading
 import zlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import gymnasium
@@ -46,11 +46,11 @@ from jaxlab.rl.envs.elements import (
     resolve_text,
 )
 from jaxlab.rl.envs.gestures import ElementAction
-from jaxlab.rl.envs.web.app import WebAppEnv
 from jaxlab.rl.policies.element import lexicon, matching, naming, table, text_encoder
-from jaxlab.rl.policies.element.actions import list_targets
+from jaxlab.rl.policies.element.actions import choose_label, list_targets
 from jaxlab.rl.policies.element.mention_order import describe_order
 from jaxlab.rl.policies.element.records import Comparison, compare_elements
+from jaxlab.rl.policies.element.v1 import features as features_v1
 from jaxlab.rl.policies.element.words import (
     MAX_WORDS,
     Word,
@@ -82,24 +82,22 @@ _lock = threading.Lock()  # a host's environments share one `PageEncoder`
 
 
 class PageFeatures(gymnasium.ObservationWrapper):
-    """Replaces the instruction's ids by the features of the page and its actions.
-
-    The policy is made to stop by itself, so a `WebAppEnv` is set to require that.
-    """
+    """Replaces the instruction's ids by the features of the page and its actions."""
 
     def __init__(
         self, env: gymnasium.Env, model: str | None, max_actions: int, version: int = 2
     ) -> None:
         super().__init__(env)
         with _lock:
-            self._encoder = load_page_encoder(model, version)
+            self._encoder = _load_page_encoder(model, version)
         self._max_actions = max_actions
-        if isinstance(env.unwrapped, WebAppEnv):
-            env.unwrapped.require_finish = True
+        if version == 1:
+            length = (1 + max_actions) * features_v1.ROW_WORDS
+        else:
+            length = table.count_entries(max_actions, version)
         space = env.observation_space
         assert isinstance(space, spaces.Dict)
-        shape = (table.count_entries(max_actions, version),)
-        inputs = spaces.Box(-(2**31), 2**31 - 1, shape, np.int32)
+        inputs = spaces.Box(-(2**31), 2**31 - 1, (length,), np.int32)
         self.observation_space = spaces.Dict({**space.spaces, "instruction": inputs})
 
     def observation(self, observation: dict[str, Any]) -> dict[str, Any]:
@@ -116,11 +114,11 @@ class PageEncoder:
     def __init__(self, model: str | None, version: int = 2) -> None:
         self._version = version
         self._model = text_encoder.load_encoder(model)
-        width = self._model.embed([""]).shape[1]
+        self._embeddings = text_encoder.EmbeddingCache(self._model)
+        width = self._embeddings.width
         self._to_label = _draw_projection(width, LABEL_SIZE)
         self._to_word = _draw_projection(width, WORD_SIZE)
         self._to_request = _draw_projection(width, REQUEST_SIZE)
-        self._embeddings: dict[str, np.ndarray] = {}
         self._look_cached = functools.lru_cache(CACHE_SIZE)(self._describe_look)
         self._describe_cached = functools.lru_cache(CACHE_SIZE)(self._describe_action)
         self._read_cached = functools.lru_cache(2**12)(self._read_words)
@@ -136,9 +134,9 @@ class PageEncoder:
         elements = [(*page.elements, _NO_ELEMENT)[x.element] for x in actions]
         has_fields = any("editable" in x.state for x in elements)
         texts = [request, *(past.name for past in page.history)]
-        texts += [_choose_label(element) for element in elements]
+        texts += [choose_label(element) for element in elements]
         texts += [word.text for word in words if has_fields]
-        self._embed_missing(texts)
+        self._embeddings.add_missing(texts)
         inputs = np.zeros(table.count_entries(max_actions, self._version), np.int32)
         rows = table.split_rows(inputs, self._version)
         table.write_features(rows.page, 0, self._describe_page(page, request)[None])
@@ -178,13 +176,6 @@ class PageEncoder:
             _, static = self._read_cached(page.instruction)
             named = table.quantize(naming.describe_named_words(len(words), namings))
             table.write_features(rows.request, 0, np.concatenate([static, named], 1))
-
-    def _embed_missing(self, texts: Iterable[str]) -> None:
-        if not 0 < len(self._embeddings) <= CACHE_SIZE:
-            self._embeddings = {"": np.zeros(len(self._to_label), np.float32)}
-        if missing := sorted({x for x in texts if x not in self._embeddings}):
-            embeddings = self._model.embed([_make_valid(text) for text in missing])
-            self._embeddings.update(zip(missing, embeddings, strict=True))
 
     def _describe_page(self, page: Page, request: str) -> np.ndarray:
         instruction = page.instruction
@@ -260,7 +251,8 @@ class PageEncoder:
         # Without its quotation marks, a value looks the same whether it had any or not.
         if word.is_quote_mark:
             return ""
-        return _make_valid(mask_code(word.text) if self._version > 2 else word.text)
+        text = mask_code(word.text) if self._version > 2 else word.text
+        return text_encoder.make_valid(text)
 
     def _fit_request(self, x_wd: np.ndarray) -> np.ndarray:
         """Projects to `REQUEST_SIZE`, without a matmul by the identity."""
@@ -282,7 +274,7 @@ class PageEncoder:
             anonymous = element._replace(id=0, box=())
             inputs = page.instruction, page.values, action.kind, anonymous, option
             static.append(self._describe_cached(*inputs))
-            label = self._embeddings[_choose_label(element)]
+            label = self._embeddings[choose_label(element)]
             anchor, likeness = self._find_anchor(page, action, label)
             peers = comparisons[element.id].features if element.id >= 0 else ()
             verbs = lexicon.find_verbs(f"{element.name} {element.hint}")
@@ -352,7 +344,7 @@ class PageEncoder:
         for word in filter(str.isalpha, matching.split_words(element.hint)):
             hints[zlib.crc32(word.encode()) % HINT_BUCKETS] = 1
         return table.quantize(
-            self._embeddings[_choose_label(element)] @ self._to_label,
+            self._embeddings[choose_label(element)] @ self._to_label,
             _describe_kind(kind),
             [element.role == role for role in ROLES],
             [state in element.state for state in STATES],
@@ -361,7 +353,13 @@ class PageEncoder:
         )
 
 
-load_page_encoder = functools.lru_cache(1)(PageEncoder)
+@functools.lru_cache(1)
+def _load_page_encoder(
+    model: str | None, version: int
+) -> PageEncoder | features_v1.PageEncoder:
+    if version == 1:
+        return features_v1.PageEncoder(model)
+    return PageEncoder(model, version)
 
 
 def _draw_projection(width: int, size: int) -> np.ndarray:
@@ -377,17 +375,6 @@ def _describe_kind(kind: str) -> list[int]:
     if kind == "clear":  # a further entry would not fit the weights of stored policies
         return [-x for x in _describe_kind("type")]
     return [int(kind == other) for other in KINDS]
-
-
-def _make_valid(text: str) -> str:
-    """Replaces the half of a surrogate pair that a truncated text may end with."""
-    return text.encode(errors="replace").decode()
-
-
-def _choose_label(element: Element) -> str:
-    """Returns the name; else the text beside a field, or the markup of an icon."""
-    is_field = "editable" in element.state or element.options or element.value
-    return element.name or (element.context if is_field else "") or element.hint
 
 
 def _collect_words(page: Page) -> set[str]:

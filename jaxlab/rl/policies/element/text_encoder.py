@@ -9,7 +9,7 @@ Shape suffixes: n texts, t tokens, h heads, k head size, d width.
 import itertools
 import json
 import zlib
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 import numpy as np
 from threadpoolctl import ThreadpoolController
@@ -21,6 +21,8 @@ from jaxlab.errors import ConfigError, UserError
 MAX_TOKENS = 128
 """Longer texts are truncated, as in the training of all-MiniLM-L6-v2."""
 TRIGRAM_BUCKETS = 384
+MAX_EMBEDDINGS = 2**14
+"""An `EmbeddingCache` that has more starts afresh."""
 
 
 class SentenceEncoder:
@@ -177,6 +179,28 @@ def load_encoder(model: str | None) -> SentenceEncoder | TrigramEncoder:
     return TrigramEncoder() if model is None else SentenceEncoder(model)
 
 
+class EmbeddingCache(dict[str, np.ndarray]):
+    """An encoder's embeddings by text; that of the empty text is 0."""
+
+    def __init__(self, model: SentenceEncoder | TrigramEncoder) -> None:
+        self._model = model
+        self.width = model.embed([""]).shape[1]
+
+    def add_missing(self, texts: Iterable[str]) -> None:
+        """Makes the cache hold these texts, and perhaps no others."""
+        if not 0 < len(self) <= MAX_EMBEDDINGS:
+            self.clear()
+            self[""] = np.zeros(self.width, np.float32)
+        if missing := sorted({x for x in texts if x not in self}):
+            embeddings = self._model.embed([make_valid(text) for text in missing])
+            self.update(zip(missing, embeddings, strict=True))
+
+
 def scale_to_unit(x_nd: np.ndarray) -> np.ndarray:
     """Scales each nonzero row to norm 1."""
     return x_nd / np.maximum(np.linalg.norm(x_nd, axis=1, keepdims=True), 1e-9)
+
+
+def make_valid(text: str) -> str:
+    """Replaces the half of a surrogate pair that a truncated text may end with."""
+    return text.encode(errors="replace").decode()

@@ -8,11 +8,10 @@ from typing import NamedTuple
 import numpy as np
 
 from jaxlab.rl.envs.elements import find_quotations
+from jaxlab.rl.notices import warn_once
 from jaxlab.rl.policies.element import lexicon
 from jaxlab.rl.policies.element.matching import split_words
-from jaxlab.system import logs
 
-logger = logs.get_logger(__name__)
 MAX_WORDS = 64
 """A longer instruction keeps each quotation as one word, and then loses its end."""
 PLACEHOLDER = "it"
@@ -40,7 +39,11 @@ def split_instruction(instruction: str, warn: bool = True) -> tuple[Word, ...]:
     if len(words) > MAX_WORDS:
         words = _split(instruction, split_quotations=False)
     if len(words) > MAX_WORDS and warn:
-        _warn_of_length()
+        warn_once(
+            f"an instruction has more than {MAX_WORDS} words and punctuation marks "
+            "outside quotations, so the policy cannot type the rest; shorten it, or "
+            "quote its texts"
+        )
     return tuple(words[:MAX_WORDS])
 
 
@@ -63,14 +66,6 @@ def _split(instruction: str, split_quotations: bool) -> list[Word]:
         words.append(mark(end))
         position = end + 1
     return words + find(position, len(instruction), -1)
-
-
-@functools.cache
-def _warn_of_length() -> None:
-    logger.warning(
-        f"an instruction has more than {MAX_WORDS} words and punctuation marks outside "
-        "quotations, so the policy cannot type the rest; shorten it, or quote its texts"
-    )
 
 
 def find_mention(words: Sequence[Word], text: Sequence[str]) -> range:

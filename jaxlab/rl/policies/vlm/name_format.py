@@ -7,7 +7,6 @@ action is stored as one token that does not depend on the page, and not as its t
 Shape suffixes: b batch, l prompt length, n actions.
 """
 
-import functools
 import re
 from collections import Counter
 from collections.abc import Sequence
@@ -22,11 +21,10 @@ from jaxlab.errors import ConfigError
 from jaxlab.rl.envs import elements
 from jaxlab.rl.envs.elements import Element, Page
 from jaxlab.rl.envs.gestures import ElementAction
+from jaxlab.rl.notices import warn_once
 from jaxlab.rl.policies.vlm.element_format import DECLINE_HINT, RECENT_ACTIONS
 from jaxlab.rl.policies.vlm.response_tree import PADDING, ResponseTree, build_tree
-from jaxlab.system import logs
 
-logger = logs.get_logger(__name__)
 NAME = "element-name"
 REQUEST = "Next action?"
 # The layout of an action's token, which is stored.
@@ -249,10 +247,17 @@ class PageTree(gymnasium.ObservationWrapper):
                 break
             rows.pop()
         if len(rows) < len(valid):
-            _warn_of_overflow(self._max_actions, length)
+            warn_once(
+                f"a page's actions do not all fit in envs.max_actions "
+                f"{self._max_actions} and envs.tokens {length}, so the policy can "
+                "neither choose nor clone the others; increase them"
+            )
         room = length - len(tree.nodes_m2)
         if len(prompt) > room:
-            _warn_of_truncation(length)
+            warn_once(
+                f"a page and its actions are longer than envs.tokens {length}, so the "
+                "policy does not see the end of the page; increase it"
+            )
         ids = self._space.pack(np.add(prompt[:room], 1), np.array(tokens), *tree)
         return observation | {"instruction": ids}
 
@@ -275,20 +280,3 @@ def _list_tokens(page: Page, action: ElementAction) -> tuple[int, int]:
     span = elements.find_span(page, elements.resolve_text(page, action))
     as_span = ElementAction("type", action.element, span=span)
     return token, (encode_action(as_span) if span else None) or token
-
-
-@functools.cache
-def _warn_of_overflow(max_actions: int, length: int) -> None:
-    logger.warning(
-        f"a page's actions do not all fit in envs.max_actions {max_actions} and "
-        f"envs.tokens {length}, so the policy can neither choose nor clone the others; "
-        "increase them"
-    )
-
-
-@functools.cache
-def _warn_of_truncation(length: int) -> None:
-    logger.warning(
-        f"a page and its actions are longer than envs.tokens {length}, so the policy "
-        "does not see the end of the page; increase it"
-    )

@@ -46,11 +46,10 @@ from jaxlab.models.vlm.image_processing import (
 from jaxlab.models.vlm.model import VisionGPT
 from jaxlab.models.vlm.vision_encoder import VisionSizes
 from jaxlab.rl.envs.gestures import Gesture, Invalid
-from jaxlab.rl.policies import api
+from jaxlab.rl.policies import api, choice
 from jaxlab.rl.policies.action_formats.parsing import ACTION_FORMATS
 from jaxlab.rl.policies.action_formats.types import Size
 from jaxlab.rl.policies.vlm import (
-    choice,
     constraint,
     element_format,
     image_adapter,
@@ -387,7 +386,7 @@ def _configure_pretrained(config: VLMSizes, folder: str, screen: Size) -> _Setup
         max_pixels = max(min(prep.max_pixels, config.pixels), prep.min_pixels)
         prep = dataclasses.replace(prep, max_pixels=max_pixels)
         size = smart_resize(screen[1], screen[0], prep)
-        template = prompts.chat_template
+        template = prompts.chatml_template
     else:
         block = prep.patch * prep.merge
         side = min(max(math.isqrt(config.pixels) // block, 1) * block, prep.tile)
@@ -396,7 +395,7 @@ def _configure_pretrained(config: VLMSizes, folder: str, screen: Size) -> _Setup
         template = prompts.smolvlm_template
     codec = _make_codec(config.action_format, screen, size)
     tokenizer = load_tokenizer(folder)
-    prompt = template(tokenizer, codec, config.thoughts)
+    prompt = template(tokenizer, codec.describe(config.thoughts))
     eos = tokenizer.eos
     vocab = tokenizer.vocab_size
     spec = VLMSpec(model, prep, size, prompt, -1, eos, vocab, config.max_new_tokens)

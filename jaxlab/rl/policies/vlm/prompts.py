@@ -185,13 +185,6 @@ def minimal_template(tokenizer: Tokenizer) -> PromptTemplate:
     return PromptTemplate(empty, empty, np.array([tokenizer.eos], np.int32), empty)
 
 
-def chat_template(
-    tokenizer: Tokenizer, codec: ResponseCodec, thoughts: bool
-) -> PromptTemplate:
-    """Returns the ChatML template whose system prompt describes the action format."""
-    return chatml_template(tokenizer, codec.describe(thoughts))
-
-
 def chatml_template(
     tokenizer: Tokenizer, system_prompt: str = QWEN_SYSTEM_PROMPT
 ) -> PromptTemplate:
@@ -210,16 +203,14 @@ def chatml_template(
     return template._replace(older_response_prefix=older)
 
 
-def smolvlm_template(
-    tokenizer: Tokenizer, codec: ResponseCodec, thoughts: bool
-) -> PromptTemplate:
+def smolvlm_template(tokenizer: Tokenizer, request: str) -> PromptTemplate:
     """Returns the template in SmolVLM's chat format, for images without tiles."""
     parts = (
         "<|im_start|>User:",
         "<fake_token_around_image><global-img>",
         "<fake_token_around_image>",
         "\nUser:",
-        f" {codec.describe(thoughts)}",
+        f" {request}",
         "<end_of_utterance>\nAssistant:",
     )
     return PromptTemplate(*(tokenizer.encode(ChatText(part)) for part in parts))
