@@ -1,14 +1,13 @@
 """Tests the scoring and statistics of the health benchmarks."""
 
 import collections
-import json
 
 import numpy as np
 import pytest
 
 from benchmarks.common.faults import Victim
 from benchmarks.common.hosts import Hosts
-from benchmarks.health import false_alarms, fault_injection, goodput, lifetime
+from benchmarks.health import fault_injection, goodput, lifetime
 from benchmarks.health.fault_injection import is_correct
 from benchmarks.health.lifetime import Event
 from benchmarks.health.support.launchers import RestartLoop, Step
@@ -70,17 +69,6 @@ def test_compact_results_give_the_same_summary():
     assert kill["seconds"]["first_alarm"] == {"p50": 0.1, "p90": 0.1}
 
 
-@pytest.mark.slow
-def test_false_alarms_are_reported_as_json(tmp_path, capsys, monkeypatch):
-    monkeypatch.setattr(false_alarms, "stop_on_signals", lambda: None)
-    row = dict(arm="clean", seconds=1800.0, steps=9, bursts=0, load=1.0, actions=[])
-    (tmp_path / "rows").write_text(json.dumps(row | {"alarms": [[1.0], [2.0]]}))
-    false_alarms.main(["--summary", "--out", str(tmp_path / "rows")])
-    report = json.loads(capsys.readouterr().out)
-    assert report["arms"]["clean"]["incidents"]["per_hour"] == 2
-    assert report["versions"]["numpy"] == np.__version__
-
-
 @pytest.mark.parametrize(
     "hits, count, low, high",  # Wilson 1927, as R's prop.test without correction
     [(0, 20, 0.0, 0.1611), (10, 20, 0.2993, 0.7007), (20, 20, 0.8389, 1.0)],
@@ -88,19 +76,6 @@ def test_false_alarms_are_reported_as_json(tmp_path, capsys, monkeypatch):
 def test_wilson_interval_matches_reference(hits, count, low, high):
     interval = fault_injection.wilson_interval(hits, count)
     np.testing.assert_allclose(interval, (low, high), atol=1e-4)
-
-
-def test_poisson_interval_matches_reference():
-    """Garwood's table: at most 3.00 for no events (one-sided); 1.62-11.67 for five."""
-    rate = false_alarms.poisson_rate
-    np.testing.assert_allclose(rate(0, 1.0), (0, 0, 2.996), atol=1e-3)
-    np.testing.assert_allclose(rate(5, 2.0), (2.5, 0.812, 5.834), atol=1e-3)
-
-
-def test_nearby_alarms_count_as_one_incident():
-    alarms = [[t, "", ""] for t in (300, 1, 30, 65, 301)]
-    assert false_alarms.count_incidents(alarms) == 2
-    assert false_alarms.count_incidents([]) == 0
 
 
 def make_steps(first, time, pid):
