@@ -7,9 +7,7 @@ chunks have their own checksums, so nobody reads it just to verify it.
 import contextlib
 import hashlib
 import json
-import os
-from collections.abc import Collection, Mapping
-from pathlib import Path
+from collections.abc import Mapping
 from typing import Any
 
 from jaxlab.checkpoint import layout
@@ -42,39 +40,15 @@ def describe_database(folder: AnyPath, name: str) -> dict[str, dict[str, Any]]:
     return dict(zip(paths, layout.map_threads(describe, paths.values()), strict=True))
 
 
-def write_manifest(
-    folder: AnyPath,
-    exclude: Collection[str] = (),
-    files: Mapping[str, Mapping[str, Any]] | None = None,
-) -> None:
-    """Writes `manifest.json`.
-
-    Args:
-        folder: the folder that it describes.
-        exclude: relative paths of files that may still change.
-        files: a checkpoint's entries, by relative path. With None, every file in the
-            folder, which must be local, is hashed and fsynced, for version 1.
-    """
-    version = 1 if files is None else VERSION
-    if files is None:
-        assert isinstance(folder, Path)
-        paths = sorted(path for path in folder.rglob("*") if path.is_file())
-        names = [path.relative_to(folder).as_posix() for path in paths]
-        files = {x: _hash_and_sync(folder / x) for x in names if x not in exclude}
+def write_manifest(folder: AnyPath, files: Mapping[str, Mapping[str, Any]]) -> None:
+    """Writes `manifest.json`, from a checkpoint's entries by relative path."""
     hashed = {name: entry for name, entry in files.items() if "sha256" in entry}
     sizes = {name: entry["size"] for name, entry in files.items() if name not in hashed}
-    manifest = {"version": version, "files": hashed} | (
+    manifest = {"version": VERSION, "files": hashed} | (
         {"sizes": sizes} if sizes else {}
     )
     text = json.dumps(manifest, indent=1)
     layout.write_file(folder, FILENAME, text.encode())
-
-
-def _hash_and_sync(path: Path) -> dict[str, Any]:
-    with open(path, "rb") as file:
-        digest = hashlib.file_digest(file, "sha256").hexdigest()
-        os.fsync(file.fileno())
-        return {"size": file.tell(), "sha256": digest}
 
 
 def read_digest(folder: AnyPath, *names: str) -> str | None:

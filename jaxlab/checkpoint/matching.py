@@ -122,14 +122,10 @@ def check_types(
 
 
 def check_compatible(
-    saved: object,
-    expected: object,
-    field: str,
-    path: AnyPath,
-    remedy: str = _RUN_REMEDY,
+    saved: object, expected: object, field: str, path: AnyPath
 ) -> None:
     """Raises a UserError that names the first field where two JSON values differ."""
-    _reject(_compare(saved, expected, field), path, remedy)
+    _reject(_compare(saved, expected, field), path, _RUN_REMEDY)
 
 
 def _compare_types(

@@ -225,7 +225,7 @@ def _stage(request: SaveRequest, metadata: Metadata, peers: _Peers, token: str) 
     files.pop(layout.ORBAX_METRICS, None)
     if request.before_commit is not None:
         request.before_commit()
-    manifest.write_manifest(folder, (), files)
+    manifest.write_manifest(folder, files)
     layout.map_threads(store, markers)
 
 

@@ -93,11 +93,6 @@ def find_decimal_mark(texts: Iterable[str]) -> str:
     return ""
 
 
-def is_ambiguous(text: str) -> bool:
-    """Returns whether a number's comma may separate decimals or thousands."""
-    return "," in text and bool(_DOUBTFUL.fullmatch(text.translate(_TO_ASCII).strip()))
-
-
 def parse_number(text: str, decimal: str = "") -> int | float:
     """Parses a number without a unit, or the repr of an array that holds one.
 

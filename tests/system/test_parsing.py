@@ -1,6 +1,7 @@
 """A number is read whole or rejected, and text is read in any common encoding."""
 
 import math
+import re
 
 import pytest
 from hypothesis import given, settings
@@ -26,7 +27,7 @@ def test_number_is_read_in_every_locale(value, digits, marks, minus):
     expected = float(f"{value:.{digits}f}")
     assert parsing.parse_number(text, decimal) == expected
     assert parsing.find_decimal_mark([text]) in ("", decimal)
-    if parsing.is_ambiguous(text):
+    if re.fullmatch(r"\D?[1-9]\d{0,2},\d{3}", text):  # its comma has two readings
         with pytest.raises(ValueError, match="decimals or thousands"):
             parsing.parse_number(text)
     elif thousands != "." or parsing.find_decimal_mark([text]):

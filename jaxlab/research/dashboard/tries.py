@@ -3,7 +3,6 @@
 import dataclasses
 import functools
 import json
-import math
 from collections.abc import Sequence
 from typing import Any
 
@@ -103,7 +102,7 @@ def _compare_with_parent(
     difference = None
     if attempt.parent is not None and attempt.score is not None:
         parent_scores = analysis.metric_by_arm(ws, plan)[attempts[attempt.parent].arm]
-        difference = _finite_or_none(attempt.score - parent_scores.mean())
+        difference = analysis.finite_or_none(attempt.score - parent_scores.mean())
     runs = plan["runs"][attempt.arm]
     results = [analysis.read_result(ws, run) or {} for run in runs]
     reasons = [result["reason"] for result in results if result.get("reason")]
@@ -122,13 +121,12 @@ def _measure_test(ws: Workspace, plan: StoredPlan) -> Json:
     if verdict is None:  # its failed runs are being repeated
         return design
     return design | {
-        "difference": _finite_or_none(verdict.mean),
-        "interval": [_finite_or_none(verdict.low), _finite_or_none(verdict.high)],
-        "level": _finite_or_none(verdict.level),
+        "difference": analysis.finite_or_none(verdict.mean),
+        "interval": [
+            analysis.finite_or_none(verdict.low),
+            analysis.finite_or_none(verdict.high),
+        ],
+        "level": analysis.finite_or_none(verdict.level),
         "caveats": analysis.list_row_caveats(ws, plan),
-        "p": _finite_or_none(verdict.p),
+        "p": analysis.finite_or_none(verdict.p),
     }
-
-
-def _finite_or_none(value: float) -> float | None:
-    return float(value) if math.isfinite(value) else None

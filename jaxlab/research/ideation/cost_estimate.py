@@ -163,7 +163,7 @@ def forecast(
         pairs[f"{a}_vs_{b}"] = _pair_statistics(d[np.isfinite(d)], effect, alpha)
     seeds = [str(seed) for seed in registered["seeds"]]
     rows = {
-        arm: dict(zip(seeds, map(_finite_or_none, row), strict=True))
+        arm: dict(zip(seeds, map(analysis.finite_or_none, row), strict=True))
         for arm, row in values.items()
     }
     seconds = run_seconds(context)
@@ -186,10 +186,6 @@ def _pair_statistics(d: np.ndarray, effect: float, alpha: float) -> dict[str, An
     }
     needed_seeds = hypothesis_tests.sample_size(effect, bound, alpha, 0.9)
     return stats | {"chance_by_seeds": power_by_seeds, "seeds_for_0.9": needed_seeds}
-
-
-def _finite_or_none(value: float) -> float | None:
-    return float(value) if math.isfinite(value) else None
 
 
 TOOLS = (forecast,)

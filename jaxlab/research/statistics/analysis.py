@@ -329,6 +329,11 @@ def summarize_briefly(workspace: Workspace, plan: StoredPlan) -> dict[str, Any]:
     return summary
 
 
+def finite_or_none(value: float) -> float | None:
+    """Returns a number for JSON, which has no NaN or infinity."""
+    return float(value) if math.isfinite(value) else None
+
+
 def round_metric(value: float) -> float | None:
     """Rounds to six significant digits, for display; None if it is not finite."""
     return float(f"{value:.6g}") if math.isfinite(value) else None

@@ -189,23 +189,23 @@ class Workspace:
             relative, f"{self.redact(text) if redact else text}\n".encode()
         )
 
-    def put_blob(self, text: str, summary: str = "") -> Ref:
+    def put_blob(self, text: str) -> Ref:
         """Stores text under its hash in `blobs/`."""
         body = self.redact(text).encode()
         sha = hashlib.sha256(body).hexdigest()
         if not self.exists(f"blobs/{sha}"):
             self.write_bytes(f"blobs/{sha}", body)
-        return Ref("file", f"blobs/{sha}", sha, summary)
+        return Ref("file", f"blobs/{sha}", sha)
 
     def ref(self, relative: str, summary: str = "") -> Ref:
         """Returns a reference to a file's current contents."""
         sha = hashlib.sha256(self.read_bytes(relative)).hexdigest()
         return Ref("file", relative, sha, summary)
 
-    def run_ref(self, run_id: str, summary: str = "") -> Ref:
+    def run_ref(self, run_id: str) -> Ref:
         """Returns a reference to a finished run."""
         sha = self.ref(f"runs/{run_id}/result.json").sha256
-        return Ref("run", run_id, sha, summary)
+        return Ref("run", run_id, sha)
 
     def check(self, ref: Ref) -> None:
         """Raises `ToolError` unless a reference's target exists and is unchanged."""

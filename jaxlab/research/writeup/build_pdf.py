@@ -56,13 +56,6 @@ def render_section(
     return templates.render_section(workspace, section, plan, plans)
 
 
-def render_sources(
-    workspace: Workspace, footer: str, layout: int | None = None
-) -> dict[str, str]:
-    """Returns the compilers' input files; `layout` no longer has an effect."""
-    return paper.render_sources(workspace, {"footer": footer})
-
-
 def check_no_symlinks(workspace: Workspace) -> None:
     """Raises `ToolError` if a compiler's input has a symlink, which it would follow."""
     for folder in ("paper", "figures"):

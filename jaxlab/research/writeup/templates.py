@@ -168,7 +168,7 @@ def _introduction(
     workspace: Workspace, plans: Plans, n: int, ledger: Ledger
 ) -> Section:
     plan = plans[n]
-    subjects = _select_subjects(workspace, plan)
+    subjects = _select_subjects(plan)
     why = " ".join(subject.why for subject in subjects)
     arms = ", ".join(f"{{fact:p{n}.arm.{a['name']}}}" for a in plan["arms"])
     text = (
@@ -186,16 +186,14 @@ def _introduction(
 
 
 def _related(workspace: Workspace, plans: Plans, n: int, _: Ledger) -> Section:
-    subjects = _select_subjects(workspace, plans[n])
+    subjects = _select_subjects(plans[n])
     sentences = [subject.known for subject in subjects]
     if not sentences:
         return "Related work", []
     return "Related work", [{"text": " ".join(sentences)}]
 
 
-def _select_subjects(
-    workspace: Workspace, plan: StoredPlan
-) -> list[related_work.Subject]:
+def _select_subjects(plan: StoredPlan) -> list[related_work.Subject]:
     fields = _differing_fields(plan)
     is_program = any("program" in arm for arm in plan["resolved"].values())
     if is_program:
