@@ -21,14 +21,14 @@ def keys():
     return channel.generate_keys(f"tcp://127.0.0.1:{port}")
 
 
-def receive_all(endpoint, seconds=5.0):
+def receive_all(endpoint, seconds=PATIENCE_S):
     return [(m.kind, m.body) for m in endpoint.receive(seconds)]
 
 
 def test_request_and_reply(keys):
     with channel.listen(keys) as master, channel.connect(keys) as agent:
         assert agent.send("hello", {"host": "a", "slots": 2})
-        (message,) = master.receive(5.0)
+        (message,) = master.receive(PATIENCE_S)
         assert (message.kind, message.body) == ("hello", {"host": "a", "slots": 2})
         assert master.send("start", {"ranks": [0, 1]}, message.sender)
         assert receive_all(agent) == [("start", {"ranks": [0, 1]})]
@@ -51,10 +51,7 @@ def test_malformed_message_is_dropped_and_counted(keys, data):
     with channel.listen(keys) as master, channel.connect(keys) as agent:
         agent._socket.send(data)
         agent.send("after", {})
-        messages = receive_all(master) or receive_all(master)
-        while not messages:
-            messages = receive_all(master)
-        assert messages == [("after", {})]
+        assert wait_until(lambda: receive_all(master)) == [("after", {})]
         assert master.num_dropped == 1
 
 

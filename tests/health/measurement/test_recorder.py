@@ -443,17 +443,24 @@ def test_job_status_reflects_signals(writer):
     assert not look().alive[0] and look().phase[0] == Phase.STARTING
 
 
-@pytest.mark.parametrize("how, beats", [("released", True), ("kept", False)])
-def test_native_code_holding_gil_stops_heartbeat(writer, how, beats):
+def test_native_code_that_releases_the_gil_keeps_the_heartbeat(writer):
     _, ask, path = writer
-    assert ask(how) == "sleeping"
+    assert ask("released") == "sleeping"
+    for _ in range(3):
+        before = read_status_file(path).heartbeat
+        wait_until(lambda before=before: read_status_file(path).heartbeat > before)
+
+
+def test_native_code_holding_gil_stops_heartbeat(writer):
+    _, ask, path = writer
+    assert ask("kept") == "sleeping"
     beat, before = [], read_status_file(path).heartbeat
     for _ in range(3):
         time.sleep(0.7)
         now = read_status_file(path).heartbeat
         beat.append(now > before)
         before = now
-    assert any(beat) if beats else not all(beat)
+    assert not all(beat)
 
 
 # ---------------------------------------------------------------- a split step

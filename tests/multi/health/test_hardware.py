@@ -93,9 +93,8 @@ event = "{nvml_state}/xid-1"
 with open(event + ".new", "w") as file:
     file.write("79")
 os.rename(event + ".new", event)
-while os.path.exists(event):
+while "XID 79" not in open("health/events.jsonl").read():
     time.sleep(0.01)
-time.sleep(0.5)
 os.abort()
 """
     machine = "n1; touch $(oops) 'x"

@@ -128,6 +128,7 @@ def test_unsupervised_job_hangs_on_a_stuck_rank(tmp_path):
     try:
         wait_until(steps.exists, running=workers)
         (tmp_path / "stuck-1").touch()
+        wait_until(lambda: not (tmp_path / "stuck-1").exists(), running=workers)
         time.sleep(1)
         size = steps.stat().st_size
         time.sleep(4 * heartbeat)

@@ -35,6 +35,7 @@ from tests.research.support.server import (
     to_messages,
 )
 from tests.research.support.toy import POLICY, drive, fact_values, starts, toy_parts
+from tests.support.waiting import wait_until
 
 
 @pytest.mark.slow
@@ -314,7 +315,7 @@ def test_an_interrupt_cancels_a_request(tmp_path):
     def answer(body):
         if next(count) == 0:
             say(folder, "also d", command="interrupt")
-            time.sleep(3)
+            wait_until(lambda: "interrupted" in [e.kind for e in events_of(folder)])
         return policy(body)
 
     outcome, requests = run_with_server(folder, answer)

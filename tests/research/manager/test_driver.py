@@ -385,8 +385,7 @@ def test_sigterm_stops_the_study_gracefully(tmp_path):
         "a 60 seconds",
     ]
     child = subprocess.Popen(command, cwd=ROOT)
-    wait_for(folder, "run_start")
-    time.sleep(0.2)
+    wait_until((folder / "runs/a/process.json").exists, running=[child])
     child.send_signal(signal.SIGTERM)
     assert child.wait(120) == 3
     assert kinds(folder)[-1] == "finish"

@@ -40,7 +40,9 @@ def main(arguments):
     loss = config["level"] + config["shared"] * common.gauss(0, 1)
     loss += config["noise"] * own.gauss(0, 1)
     print(config["salt"])
-    time.sleep(config["seconds"])
+    until = time.monotonic() + config["seconds"]
+    while time.monotonic() < until and not (out.parents[1] / "release").exists():
+        time.sleep(0.01)
     with open(out / "metrics.jsonl", "a") as file:
         for step in range(1, config["steps"] + 1):
             bad = config["diverge"] and config["seed"] % config["diverge"] == 0

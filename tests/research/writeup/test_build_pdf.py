@@ -196,8 +196,8 @@ def test_failed_runs_are_kept_and_counted(tmp_path):
     ("limits", "fields", "status"),
     [
         ({"wall": 0.5}, {"seconds": FOREVER_S}, "timeout"),
-        ({"memory": 1e6}, {"seconds": 3}, "failed"),
-        ({"disk": 100.0}, {"seconds": 3}, "failed"),
+        ({"memory": 1e6}, {"seconds": FOREVER_S}, "failed"),
+        ({"disk": 100.0}, {"seconds": FOREVER_S}, "failed"),
     ],
 )
 def test_resource_limits_stop_a_run(tmp_path, limits, fields, status):
@@ -227,8 +227,8 @@ def test_finished_runs_are_reused(tmp_path):
 
 @pytest.mark.slow
 def test_runs_survive_a_driver_crash(tmp_path):
-    a = write_config(tmp_path, "a", seconds=3)
-    b = write_config(tmp_path, "b", level=1.9, seconds=3)
+    a = write_config(tmp_path, "a", seconds=FOREVER_S)
+    b = write_config(tmp_path, "b", level=1.9, seconds=FOREVER_S)
 
     class Killed(BaseException):
         pass
@@ -236,11 +236,15 @@ def test_runs_survive_a_driver_crash(tmp_path):
     def die():
         raise Killed
 
+    def release_runs():
+        (tmp_path / "ws/release").touch()
+        return False
+
     options = {"configs": [a, b]}
     with pytest.raises(Killed), study(tmp_path / "ws", poll=die, **options) as context:
         propose(context, a, b, seeds=(1, 2))
         runner.run_plan(context, 1)
-    with study(tmp_path / "ws", **options) as context:
+    with study(tmp_path / "ws", poll=release_runs, **options) as context:
         runner.run_plan(context, 1)
         starts = [e.data["run"] for e in context.events() if e.kind == "run_start"]
         assert len(starts) == 4 and len(set(starts)) == 4
@@ -250,7 +254,7 @@ def test_runs_survive_a_driver_crash(tmp_path):
 
 @pytest.mark.slow
 def test_killed_worker_is_restarted(tmp_path):
-    a = write_config(tmp_path, "a", seconds=2)
+    a = write_config(tmp_path, "a", seconds=FOREVER_S)
     b = write_config(tmp_path, "b")
     killed = []
 
@@ -261,6 +265,7 @@ def test_killed_worker_is_restarted(tmp_path):
             if not killed and spec["config"]["seconds"] and "pid" in record:
                 os.kill(record["pid"], signal.SIGKILL)
                 killed.append(process.Process(**record))
+                (tmp_path / "ws/release").touch()
         return False
 
     with study(tmp_path / "ws", poll=kill_one, configs=[a, b]) as context:
