@@ -22,12 +22,12 @@ import time
 from pathlib import Path
 
 from benchmarks.common.report import print_report
+from benchmarks.rl.support.audit import group_counts, max_staleness
 from benchmarks.rl.support.fake_latency import audited_host
 from jaxlab import config
 from jaxlab.optimizers import AdamW
 from jaxlab.rl import launch
 from jaxlab.rl.config import Curation, Envs, PointerPolicy, RLRun, Rollout, TinyPolicy
-from jaxlab.rl.data_manager import queries
 from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.data_manager.trajectory import decode
 from jaxlab.rl.envs.web import miniwob_tasks
@@ -81,8 +81,8 @@ def audit(run: RLRun) -> dict[str, object]:
         "cut_short_and_stored": wrong,
         "used_without_a_lease": used_in,
         "rollouts_that_died": died,
-        "largest_lag": queries.max_staleness(store.database),
-        "groups": queries.group_counts(store.database),
+        "largest_lag": max_staleness(store.database),
+        "groups": group_counts(store.database),
     }
     store.close()
     return result

@@ -40,6 +40,7 @@ from typing import Any, Literal
 import jax
 
 from benchmarks.common.report import print_report
+from benchmarks.rl.support.cloning import clone_policy
 from benchmarks.rl.support.commands import measure_training
 from benchmarks.rl.support.evaluation import (
     cache_json,
@@ -62,7 +63,6 @@ from jaxlab.rl.env_cluster.factory import make_env
 from jaxlab.rl.env_cluster.local_rollout import EpisodeSpec, run_expert
 from jaxlab.rl.envs.elements import hash_problem
 from jaxlab.rl.evaluation.evaluate import load_policy
-from jaxlab.rl.training.update import clone_policy
 from jaxlab.system.flags import parse_options
 
 Decoding = Literal["greedy", "sampled"]

@@ -19,7 +19,7 @@ from jaxlab.rl.dashboard.metrics import filmstrip
 from jaxlab.rl.data_manager.schema import TrajectoryRef
 from jaxlab.rl.env_cluster.factory import make_env
 from jaxlab.rl.envs import Kind
-from jaxlab.rl.envs.web.miniwob import draw_pointer
+from jaxlab.rl.envs.web.miniwob import to_pixel
 
 ROOT = Path(__file__).parents[2]
 ROWS = (
@@ -33,6 +33,17 @@ QUERY = """
 """
 PADDING = ((0, 12), (0, 12), (0, 0))
 """White pixels below and to the right of each episode."""
+
+
+def draw_pointer(image: np.ndarray, pointer: tuple[float, float] | None) -> np.ndarray:
+    """Returns a copy of the image with a ring at the normalized `pointer`."""
+    image = image.copy()
+    if pointer is not None:
+        x, y = to_pixel(pointer)
+        rows, columns = np.ogrid[: image.shape[0], : image.shape[1]]
+        distance = np.hypot(rows - y, columns - x)
+        image[(distance > 4) & (distance < 6.5)] = (255, 0, 160)
+    return image
 
 
 def main(folder: str) -> None:

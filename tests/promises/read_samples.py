@@ -205,7 +205,7 @@ def read_store(folder: str) -> dict[str, Any]:
         rows = query("SELECT state, COUNT(*) FROM rollout GROUP BY state ORDER BY 1")
         pool = {task: store.experience(task) for task in run.envs.tasks}
         latest = queries.latest_version(store.database)
-        groups = queries.group_counts(store.database)
+        groups = dict(query("SELECT state, COUNT(*) FROM grouping GROUP BY state"))
         checksums = [checksum(store.load(row)) for task in pool for row in pool[task]]
     return {
         "rollouts": dict(rows),

@@ -10,6 +10,7 @@ import jax
 import numpy as np
 import pytest
 
+from benchmarks.rl.support.cloning import clone_policy
 from jaxlab import config
 from jaxlab.config import AdamW
 from jaxlab.data.tokenizer import byte_tokenizer
@@ -39,7 +40,7 @@ from jaxlab.rl.recording.archive import Archive
 from jaxlab.rl.recording.encoding import Encoder
 from jaxlab.rl.recording.session import Session
 from jaxlab.rl.stored_settings import adopt_stored_settings
-from jaxlab.rl.training.update import clone_policy, select_demonstrations
+from jaxlab.rl.training.update import select_demonstrations
 from tests.rl.support.simulated_list import SimulatedList
 
 FINISH = ElementAction("finish")

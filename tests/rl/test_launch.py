@@ -12,6 +12,7 @@ import jax.numpy as jnp
 import pytest
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
+from benchmarks.rl.support.audit import group_counts
 from jaxlab import config
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.rl import launch
@@ -106,7 +107,7 @@ def test_cloning_metrics_are_logged_at_negative_steps(tmp_path):
     train_forked(run)
     with Store(run.out) as store:  # the pool holds exactly the demonstrations
         assert [len(store.experience(task)) for task in run.envs.tasks] == [15, 5, 0]
-        assert not queries.group_counts(store.database)
+        assert not group_counts(store.database)
     rows = metrics.read_jsonl(f"{run.out}/metrics.jsonl")
     assert [row["step"] for row in rows] == [-31, -11, -1]
     assert rows[0]["imitation/loss"] > rows[2]["imitation/loss"]

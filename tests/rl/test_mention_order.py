@@ -6,6 +6,7 @@ import jax
 import numpy as np
 import pytest
 
+from benchmarks.rl.support.cloning import clone_policy
 from jaxlab import config
 from jaxlab.config import AdamW
 from jaxlab.rl import acting, precedents
@@ -22,7 +23,6 @@ from jaxlab.rl.policies.element.features import PageEncoder
 from jaxlab.rl.policies.element.mention_order import describe_order
 from jaxlab.rl.policies.element.naming import find_namings
 from jaxlab.rl.stored_settings import adopt_stored_settings
-from jaxlab.rl.training.update import clone_policy
 from tests.rl.support.simulated_list import NAMES, SimulatedList
 
 ITEMS = ("tea", "jam", "green tea", "soap")

@@ -7,6 +7,7 @@ import jax
 import numpy as np
 import pytest
 
+from benchmarks.rl.support.cloning import clone_policy
 from jaxlab.config import AdamW
 from jaxlab.rl import acting, precedents
 from jaxlab.rl.config import Cloning, ElementPolicy, Envs, RLRun, resolve_defaults
@@ -24,7 +25,6 @@ from jaxlab.rl.envs.gestures import ElementAction
 from jaxlab.rl.evaluation.evaluate import build_actor
 from jaxlab.rl.policies.element import table
 from jaxlab.rl.policies.element.stand_ins import StandIns
-from jaxlab.rl.training.update import clone_policy
 from tests.rl.support.simulated_list import SimulatedList
 
 ENVS = Envs("own:make", ("delete",), max_actions=12, max_steps=4, screenshots="none")

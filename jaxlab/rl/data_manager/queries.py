@@ -83,11 +83,6 @@ def success_history(database: Database, task: str) -> list[tuple[int, float]]:
     return [(update, float(rate)) for update, rate in rows]
 
 
-def group_counts(database: Database) -> dict[str, int]:
-    """Returns the number of groups in each state."""
-    return dict(database.query("SELECT state, COUNT(*) FROM grouping GROUP BY state"))
-
-
 def dropped_rollouts(database: Database) -> dict[tuple[str, str], int]:
     """Counts the rollouts that will never be trained on, by reason and task.
 
@@ -135,14 +130,3 @@ def recent_group_outcomes(database: Database, limit: int) -> list[tuple[str, boo
 def paused_tasks(database: Database) -> set[str]:
     """Returns the tasks that the user has paused."""
     return {row[0] for row in database.query("SELECT task FROM task WHERE paused = 1")}
-
-
-def max_staleness(database: Database) -> int | None:
-    """Returns the largest staleness of a trained step, in versions; None: no step."""
-    rows = database.query(
-        "SELECT MAX(lease.version - step.version) FROM lease"
-        " JOIN grouping ON grouping.lease = lease.id"
-        " JOIN trajectory ON trajectory.grouping = grouping.id AND trajectory.stale = 0"
-        " JOIN step ON step.rollout = trajectory.rollout"
-    )
-    return rows[0][0]

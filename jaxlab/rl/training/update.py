@@ -464,18 +464,6 @@ def cloning_updates(
         yield train, metrics
 
 
-def clone_policy(
-    config: Cloning,
-    policy: Policy,
-    params: optax.Params,
-    demonstrations: Sequence[Trajectory],
-    seed: int,
-) -> Iterator[tuple[optax.Params, dict[str, jax.Array]]]:
-    """Like `cloning_updates`, but yields the parameters instead of the state."""
-    for train, metrics in cloning_updates(config, policy, params, demonstrations, seed):
-        yield full_params(train), metrics
-
-
 def _microbatched(
     function: Callable[[Any], tuple[Any, Any]],
     inputs: tuple,

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from benchmarks.rl.support.audit import max_staleness
 from jaxlab.rl.config import Curation, Envs, RLRun, Rollout
-from jaxlab.rl.data_manager import queries
 from jaxlab.rl.data_manager.scheduler import (
     NUM_TRAINING_SEEDS,
     PendingGroups,
@@ -251,7 +251,7 @@ def test_staleness_bound_holds_for_any_completion_order(
             version += 1
             store.publish(version, version, f"weights/{version}", "00", leased.id)
     assert version > 4
-    staleness = queries.max_staleness(store.database)
+    staleness = max_staleness(store.database)
     assert staleness <= max_lag
     if mode == "rollout" and max_lag:
         assert staleness >= min(max_lag, 2)  # the bound is actually reached

@@ -11,6 +11,7 @@ import time
 import numpy as np
 import pytest
 
+from benchmarks.rl.support.audit import max_staleness
 from jaxlab.errors import UserError
 from jaxlab.rl.algorithm.curation import Experience, PoolState, Source, pool_add
 from jaxlab.rl.data_manager import demonstrations, identity, pool, queries
@@ -85,7 +86,7 @@ def test_group_lifecycle(store):
     assert store.acknowledge(1, "a") == 1
     assert counts(store) == {"USED": 1}
     assert queries.latest_version(store.database).version == 1
-    assert queries.max_staleness(store.database) == 0
+    assert max_staleness(store.database) == 0
 
 
 def test_put_is_idempotent(store):
@@ -150,7 +151,7 @@ def test_stale_groups_are_not_leased(store):
     add_done(store, version=5)
     leased = lease(store, version=6, max_lag=2, smallest=2)
     assert counts(store) == {"STALE": 2, "LEASED": 1}
-    assert queries.max_staleness(store.database) == 1
+    assert max_staleness(store.database) == 1
     assert len(leased.groups[0]) == 2
 
 
@@ -162,7 +163,7 @@ def test_stale_trajectory_is_dropped_from_its_group(store):
     assert [m.rollout for m in leased.groups[0]] == [
         txn.rollout for txn in requests[1:]
     ]
-    assert queries.max_staleness(store.database) == 1
+    assert max_staleness(store.database) == 1
 
 
 def test_lease_is_all_or_nothing(store):

@@ -5,6 +5,7 @@ from collections import Counter
 
 import pytest
 
+from benchmarks.rl.support.audit import max_staleness
 from jaxlab.rl.config import Curation, Envs, RLRun, Rollout
 from jaxlab.rl.dashboard.metrics import format_dropped
 from jaxlab.rl.data_manager import queries
@@ -49,7 +50,7 @@ def test_slow_tasks_get_their_share(store, slow, max_lag, wait):
             break
     rows = store.database.query("SELECT task FROM grouping WHERE state = 'TRAINED'")
     trained = Counter(task for (task,) in rows)
-    assert trained.total() == 32 and queries.max_staleness(store.database) <= max_lag
+    assert trained.total() == 32 and max_staleness(store.database) <= max_lag
     if wait:
         assert min(trained[task] for task in slow) >= 0.7 * trained["a"]
     else:

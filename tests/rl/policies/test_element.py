@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 import threadpoolctl
 
+from benchmarks.rl.support.cloning import clone_policy
 from benchmarks.rl.support.rollouts import run_rollouts
 from jaxlab.config import AdamW
 from jaxlab.errors import ConfigError, UserError
@@ -42,7 +43,6 @@ from jaxlab.rl.envs.gestures import ElementAction
 from jaxlab.rl.policies.element import actions, features, matching
 from jaxlab.rl.policies.element.text_encoder import SentenceEncoder
 from jaxlab.rl.policies.vlm import element_format
-from jaxlab.rl.training.update import clone_policy
 from tests.rl.support.feature_cache import assert_cache_keeps_features
 from tests.rl.support.policies import SMALL, random_params
 from tests.support.cases import campaign

@@ -10,6 +10,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
+from benchmarks.rl.support.cloning import clone_policy
 from benchmarks.rl.support.rollouts import run_rollouts
 from jaxlab.commands import env as env_command
 from jaxlab.config import AdamW, LoRA
@@ -26,7 +27,6 @@ from jaxlab.rl.notices import warn_once
 from jaxlab.rl.policies.vlm import element_format, name_format
 from jaxlab.rl.policies.vlm import policy as vlm_policy
 from jaxlab.rl.policies.vlm.response_tree import ROOT, build_tree
-from jaxlab.rl.training.update import clone_policy
 from tests.rl.support.policies import SMALL, random_params
 
 VLM = dataclasses.replace(

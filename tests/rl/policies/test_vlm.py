@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
+from benchmarks.rl.support.cloning import clone_policy
 from benchmarks.rl.support.rollouts import run_rollouts
 from jaxlab.config import LoRA
 from jaxlab.data import bpe
@@ -56,7 +57,6 @@ from jaxlab.rl.policies.api import build_image_input, stack_image_inputs
 from jaxlab.rl.policies.vlm import policy as vlm_policy
 from jaxlab.rl.policies.vlm.config import VLMSizes
 from jaxlab.rl.policies.vlm.prompts import NO_OP, ResponseCodec, build_piece_tokenizer
-from jaxlab.rl.training import update
 from tests.models.support.vlm import ARCHITECTURES
 from tests.rl.support.policies import SMALL, random_params
 from tests.rl.support.requirements import programs
@@ -167,7 +167,7 @@ def test_behavior_cloning_lowers_the_loss(small):
     config = Cloning(updates=8, batch_size=8, optimizer=fast)
     losses = [
         float(metrics["loss"])
-        for _, metrics in update.clone_policy(config, policy, params, demonstrations, 0)
+        for _, metrics in clone_policy(config, policy, params, demonstrations, 0)
     ]
     assert losses[-1] < 0.8 * losses[0]
 

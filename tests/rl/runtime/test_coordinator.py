@@ -12,6 +12,7 @@ from unittest import mock
 import numpy as np
 import pytest
 
+from benchmarks.rl.support.audit import max_staleness
 from jaxlab.rl import messages
 from jaxlab.rl.config import Curation, Envs, RLRun, Rollout
 from jaxlab.rl.dashboard.metrics import (
@@ -156,7 +157,7 @@ def test_rollouts_are_stored_within_staleness_bound(stage):
     for _ in range(4):
         stage.update()
     database = stage.store.database
-    assert queries.max_staleness(database) <= stage.run.rollout.max_lag
+    assert max_staleness(database) <= stage.run.rollout.max_lag
     trained = database.query("SELECT COUNT(*) FROM grouping WHERE state = 'TRAINED'")
     assert trained == [(8,)]
     tasks = {t for (t,) in database.query("SELECT DISTINCT task FROM trajectory")}

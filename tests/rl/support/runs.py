@@ -9,11 +9,11 @@ from unittest import mock
 import jax
 import numpy as np
 
+from benchmarks.rl.support.audit import group_counts, max_staleness
 from jaxlab import config
 from jaxlab.optimizers import AdamW
 from jaxlab.rl import launch
 from jaxlab.rl.config import Curation, Envs, RLRun, Rollout
-from jaxlab.rl.data_manager import queries
 from jaxlab.rl.data_manager.scheduler import RolloutScheduler
 from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.data_manager.trajectory import Step, collate, stack_steps
@@ -158,7 +158,7 @@ def check_store(run):
         assert len({row[0] for row in paths}) == len(paths)
         done = {row[0] for row in query("SELECT id FROM rollout WHERE state = 'DONE'")}
         assert done == {row[0] for row in paths}
-        assert queries.max_staleness(store.database) <= run.rollout.max_lag
+        assert max_staleness(store.database) <= run.rollout.max_lag
         assert not query("SELECT id FROM grouping WHERE state = 'TRAINED'")
         used = query(
             "SELECT COUNT(*), COUNT(DISTINCT grouping.lease) FROM grouping"
@@ -166,5 +166,5 @@ def check_store(run):
         )
         assert used == [(run.steps * run.groups, run.steps)]
         versions = query("SELECT version, step, saved FROM checkpoint ORDER BY version")
-        counts = queries.group_counts(store.database)
+        counts = group_counts(store.database)
         return versions, counts

@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from jaxlab.rl.data_manager import queries
+from benchmarks.rl.support.audit import group_counts
 from jaxlab.rl.data_manager.schema import GroupDecision
 from jaxlab.rl.data_manager.trajectory import (
     Step,
@@ -89,4 +89,4 @@ def add_done(store, rewards=(1.0, 0.0), version=0, **options):
 
 
 def counts(store):
-    return queries.group_counts(store.database)
+    return group_counts(store.database)

@@ -7,6 +7,7 @@ import chex
 import jax
 import pytest
 
+from benchmarks.rl.support.cloning import clone_policy
 from jaxlab.errors import UserError
 from jaxlab.optimizers import AdamW
 from jaxlab.rl.config import Cloning, Envs, RLRun
@@ -15,7 +16,7 @@ from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.env_cluster.local_rollout import collect_demonstrations
 from jaxlab.rl.envs.pix.env import PixEnv
 from jaxlab.rl.training import behavior_cloning
-from jaxlab.rl.training.update import clone_policy, select_demonstrations
+from jaxlab.rl.training.update import select_demonstrations
 from tests.rl.support.store import example
 
 FAST = AdamW(lr=3e-2, schedule="constant", warmup=1, weight_decay=0.0)

@@ -11,6 +11,7 @@ import optax
 import pytest
 from jax.sharding import AxisType, NamedSharding, PartitionSpec
 
+from benchmarks.rl.support.cloning import clone_policy
 from jaxlab.core.state import init_state
 from jaxlab.models import kernels
 from jaxlab.optimizers import AdamW, Optax
@@ -23,7 +24,6 @@ from jaxlab.rl.training.minibatches import Minibatch, deal_minibatches
 from jaxlab.rl.training.update import (
     LearnerState,
     build_learner,
-    clone_policy,
     cloning_step,
     dart_gradient,
     padded_batch_size,

@@ -492,17 +492,6 @@ def decode_screenshot(png: bytes, size: tuple[int, int] = cdp.VIEWPORT) -> np.nd
         return np.array(image.convert("RGB"))
 
 
-def draw_pointer(image: np.ndarray, pointer: tuple[float, float] | None) -> np.ndarray:
-    """Returns a copy of the image with a ring at the normalized `pointer`."""
-    image = image.copy()
-    if pointer is not None:
-        x, y = to_pixel(pointer)
-        rows, columns = np.ogrid[: image.shape[0], : image.shape[1]]
-        distance = np.hypot(rows - y, columns - x)
-        image[(distance > 4) & (distance < 6.5)] = (255, 0, 160)
-    return image
-
-
 @functools.cache
 def load_oracles() -> str:
     """Returns the scripted experts as a JavaScript expression."""
