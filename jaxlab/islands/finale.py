@@ -174,7 +174,17 @@ class Finale(abc.ABC):
         return self._can_take_stored_final()
 
     def _must_store(self) -> bool:
-        return self._final_path is not None and not self._can_take_stored_final()
+        """Returns whether no final model is stored that may be as good as this one."""
+        if self._final_path is None:
+            return False
+        try:
+            shards.read_header(self._final_path)
+        except FileNotFoundError, ValueError:
+            return True
+        except OSError as error:
+            self._warn(f"cannot read {self._final_path}, and leaves it: {error}")
+            return False
+        return not self._can_take_stored_final()
 
     def _can_take_stored_final(self) -> bool:
         """Returns whether a stored final model is this group's, and no worse."""

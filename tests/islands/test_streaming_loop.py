@@ -3,6 +3,7 @@
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import Mock
 
 import jax
 import jax.numpy as jnp
@@ -14,6 +15,7 @@ from jaxlab import config, islands
 from jaxlab.commands import islands as command
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.islands import bootstrap, finale, loop_state
+from jaxlab.islands.clock import Progress
 from jaxlab.islands.membership import leases
 from jaxlab.islands.membership.status import format_status
 from jaxlab.islands.streaming import finale as streaming_finale
@@ -406,3 +408,20 @@ def test_status_has_the_columns_of_streaming_before_the_first_step(tmp_path):
     (tmp_path / "final-0.snapshot").touch()
     with pytest.raises(UserError, match="a group has finished there"):
         command.main(["status", folder])
+
+
+def test_stored_final_model_that_cannot_be_read_is_not_replaced(tmp_path, monkeypatch):
+    def deny(path):
+        raise PermissionError("Permission denied")
+
+    path = tmp_path / "final-0.snapshot"
+    peers = Mock(streaming_finale.NetworkPeers)
+    processes = Mock(streaming_finale.Processes)
+    planner = Mock(streaming_finale.Planner, progress=Progress("a/0", 9, 9, {}))
+    options = streaming_finale.GroupOptions(path, tmp_path, 0.0)
+    finale = streaming_finale.StreamingFinale(peers, processes, planner, options, print)
+    assert finale._must_store()
+    path.write_bytes(b"corrupt")
+    assert finale._must_store()
+    monkeypatch.setattr("jaxlab.checkpoint.shards.read_header", deny)
+    assert not finale._must_store()
