@@ -18,6 +18,8 @@ Unless flags set them, the layers are scanned, a CPU computes in float32, LoRA h
 learning rate of 3e-4, the warmup is shorter in short runs, and a sequence holds the
 longest conversation, or 512 tokens of plain text.
 
+Rows with `chosen` and `rejected` are trained by DPO, at a tenth of the learning rate.
+
 docs/huggingface.md shows how to save the result for transformers.
 """
 
@@ -38,7 +40,7 @@ from jaxlab.config import (
     auto,
 )
 
-LORA_LR = 3e-4
+LORA_LR = auto(3e-4)
 
 
 def config() -> Run:
@@ -50,7 +52,9 @@ def config() -> Run:
         seq_len=auto(512),
         model=GPT(dtype=auto("bfloat16"), remat=auto("dots")),
         data=Data(corpus="stdlib", tokenizer="init", isolate_documents=True),
-        optimizer=AdamW(lr=2e-5, b2=0.99, weight_decay=0.0, warmup=20, end_factor=0.0),
+        optimizer=AdamW(
+            lr=auto(2e-5), b2=0.99, weight_decay=0.0, warmup=20, end_factor=0.0
+        ),
         evaluate=Evaluate(batches=64),
         checkpoint=Checkpoint(every=100),
         sample=Sample(prompt="def ", tokens=100),

@@ -28,6 +28,7 @@ from jaxlab.config_json import (
     to_json,
 )
 from jaxlab.core.model import (
+    DPO_BETA,
     Model,
     ModelConfig,
     SupportsResolve,
@@ -131,7 +132,7 @@ class Data:
     columns: tuple[str, ...] = ()
     """PART=COLUMN pairs for records whose columns have unusual names, such as
     prompt=query response=reply; the parts are messages, prompt, response, input,
-    system, history, reasoning, tools, role and content"""
+    system, history, reasoning, tools, role, content, chosen and rejected"""
     overlong: Literal["auto", "truncate", "drop", "split"] = "auto"
     """a conversation longer than the sequence length: truncate it at a turn, drop it,
     or split it into independent chunks; auto: truncate it, but refuse to lose over 5%
@@ -141,6 +142,9 @@ class Data:
     code=0.2; data.corpus gets the rest"""
     allow_change: bool = False
     """resume on another corpus than the run has trained on so far, or another split"""
+    share_prefixes: bool = field(default=True, kw_only=True)
+    """compute a beginning that packed rows have in common, such as a system prompt,
+    once for each sequence; it applies to the built-in model, and not on TPU"""
     order_version: Literal[1, 2] = field(default=2, kw_only=True)
     """1: neighbors in the file share a sequence, and the JSON records of one line share
     a split; set when runs of jaxlab 0.7 and earlier resume"""
@@ -398,6 +402,9 @@ class Run(AutoFields):
     balance_loss: float | None = field(default=None, kw_only=True)
     """with model.experts: coefficient of the load balancing loss; None: 0.01, or 0 with
     init.path"""
+    dpo_beta: float = field(default=DPO_BETA, kw_only=True)
+    """with preference pairs: DPO's beta; a higher one keeps the model nearer its base
+    """
     model_overrides: tuple[str, ...] = field(default=(), kw_only=True)
     """with init.path: fields of model that keep this config's value, such as
     rope_theta; each --model flag adds its field"""

@@ -24,8 +24,9 @@ LAUNCH_FIELDS = (
 )
 """The settings of one start, such as its devices, which a resume does not inherit."""
 TRAINING_FIELDS = (
-    *("seed", "length", "z_loss", "balance_loss", "ema", "optimizer"),
+    *("seed", "length", "z_loss", "balance_loss", "dpo_beta", "ema", "optimizer"),
     *("data.isolate_documents", "data.overlong", "data.order_version"),
+    "data.share_prefixes",
     *("groups", "objective", "curation"),
 )
 """The settings, by their stored names, that change only with `allow_change`."""
@@ -75,6 +76,7 @@ def renew(run: config.Run) -> config.Run:
     if not releases.is_before(run.data.release, releases.CURRENT):
         return run
     paths = ["recipe", "evaluate.version", "data.release", "data.order_version"]
+    paths.append("data.share_prefixes")
     if run.data.overlong == "truncate":  # the default, before there was "auto"
         paths.append("data.overlong")
     if isinstance(run.model, config.GPT):

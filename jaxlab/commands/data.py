@@ -91,5 +91,5 @@ def main(arguments: list[str]) -> None:
         within = "" if count is None else f" in {count:,} {noun}"
         print(f"{split}: {tokens.meta['tokens'][split]:,} tokens{within}")
     print(f"vocabulary: {tokens.tokenizer.vocab_size:,}")
-    for line in data.describe_corpus(tokens, args.seq_len, args.overlong):
+    for line in data.describe_corpus(tokens, args.seq_len, args.overlong, True):
         print(line)

@@ -48,7 +48,7 @@ def sum_in_chunks(
     sum_losses: Callable[[Array, Array, Array], Sums],
     x_btd: Float[Array, "b t d"],
     head: optax.Params,
-    targets_bt: Int[Array, "b t"],
+    targets_bt: Int[Array, "b t *labels"],
     mask_bt: Float[Array, "b t"],
     cpu_loss_fn: Callable[[Array, optax.Params, Array, Array], Sums] | None = None,
 ) -> Sums:
@@ -62,7 +62,7 @@ def sum_in_chunks(
         sum_losses: `(logits, targets, mask) -> Sums`, additive over targets.
         x_btd: the features.
         head: the weights of the output head.
-        targets_bt: the target tokens.
+        targets_bt: the target tokens, or several labels for each position.
         mask_bt: the loss mask, which gets no gradient.
         cpu_loss_fn: `(features, head, targets, mask) -> Sums`, a faster equivalent of
             `logits` and `sum_losses` for a chunk on CPU.

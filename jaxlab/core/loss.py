@@ -1,4 +1,4 @@
-"""Next-token cross-entropy, with an optional z-loss and load balancing loss.
+"""Next-token cross-entropy or DPO, with an optional z-loss and load balancing loss.
 
 Dims: b batch, t sequence, v vocabulary, l layers, n experts.
 """
@@ -6,7 +6,7 @@ Dims: b batch, t sequence, v vocabulary, l layers, n experts.
 import math
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -14,8 +14,8 @@ import optax
 from jaxtyping import Array, Float, Int
 
 from jaxlab.core import chunked_loss
-from jaxlab.core.model import Routing, VariablesApply
-from jaxlab.data import Batch
+from jaxlab.core.model import DPO_BETA, Model, Routing, VariablesApply
+from jaxlab.data import Batch, PairTargets
 from jaxlab.parallel import collectives
 
 Apply = Callable[..., Any]
@@ -104,6 +104,52 @@ def sum_balancing_loss(routing: Routing, tokens_b: Array) -> Array:
     return jnp.sum(tokens_b * loss_b)
 
 
+class _Outputs(NamedTuple):
+    """A forward pass's logits, or the features and the head of a `model`."""
+
+    values: Any
+    model: Model | None = None
+
+    def sum_over_targets(
+        self, sum_losses: Callable[..., Any], targets_bt: Array, mask_bt: Array
+    ) -> chunked_loss.Sums:
+        """Calls `sum_losses(logits, targets, mask, axis=-1)`, in chunks if possible."""
+        if self.model is None or self.model.logits is None:
+            return sum_losses(self.values, targets_bt, mask_bt)
+        vocab_major: Any = self.model.vocab_major_logits
+
+        def cpu_loss_fn(x_btd, head, targets_bt, mask_bt):
+            return sum_losses(vocab_major(x_btd, head), targets_bt, mask_bt, axis=0)
+
+        operands = *self.values, targets_bt, mask_bt, vocab_major and cpu_loss_fn
+        return chunked_loss.sum_in_chunks(self.model.logits, sum_losses, *operands)
+
+
+def _run_model(
+    apply: Apply, params: Any, inputs_bt: Array, segments_bt: Any, is_routed: bool
+) -> tuple[_Outputs, Any]:
+    """Returns the outputs of a forward pass, and its `Routing` or None."""
+
+    def split_routing(outputs):
+        return outputs if is_routed else (outputs, None)
+
+    forward = partial(apply, {"params": params}, inputs_bt, segments_bt=segments_bt)
+    if not isinstance(apply, VariablesApply) or apply.model.logits is None:
+        logits_btv, routing = split_routing(forward())
+        return _Outputs(logits_btv), routing
+    outputs, head = forward(features=True)
+    x_btd, routing = split_routing(outputs)
+    return _Outputs((x_btd, head), apply.model), routing
+
+
+def _compute_nll(
+    logits: Array, targets_bt: Array, axis: int, manual: bool
+) -> tuple[Array, Array]:
+    if axis == -1:
+        return cross_entropy(logits, targets_bt, manual)
+    return _cross_entropy_along(logits, targets_bt, axis)
+
+
 def summed_loss(
     params: optax.Params,
     batch_bt: Batch,
@@ -113,13 +159,14 @@ def summed_loss(
     by_hand: bool = False,
     count_correct: bool = False,
     balance_loss: float | None = None,
+    dpo_beta: float = DPO_BETA,
 ) -> tuple[Array, tuple[Array, ...]]:
     """Sums `mask * (nll + z_loss * log_z**2)` over a micro-batch.
 
     The z-loss is PaLM's (arXiv 2204.02311, section 5). If the model has `features`,
     large logits are computed in chunks; see `core.chunked_loss`. With `balance_loss`,
     `apply` is that of a `Model.routed`, and the sum includes that multiple of
-    `sum_balancing_loss`.
+    `sum_balancing_loss`. A batch of preference pairs gets the sums of `_sum_dpo_loss`.
 
     Returns:
         That sum, and the auxiliary sums of `mask * nll` and of `mask`, each float32[].
@@ -129,10 +176,7 @@ def summed_loss(
     inputs_bt, targets_bt, mask_bt, segments_bt = jax.tree.map(jnp.asarray, batch_bt)
 
     def sum_losses(logits, targets_bt, mask_bt, axis=-1):
-        if axis == -1:
-            nll_bt, log_z_bt = cross_entropy(logits, targets_bt, by_hand)
-        else:
-            nll_bt, log_z_bt = _cross_entropy_along(logits, targets_bt, axis)
+        nll_bt, log_z_bt = _compute_nll(logits, targets_bt, axis, by_hand)
         nll = jnp.sum(mask_bt * nll_bt)
         # The softmax ignores a shift of all logits, and the z-loss keeps that from
         # drifting. The reported loss omits it.
@@ -143,25 +187,14 @@ def summed_loss(
             sums += (jnp.sum(mask_bt * correct_bt),)
         return total, sums
 
-    def split_routing(outputs):
-        return (outputs, None) if balance_loss is None else outputs
-
-    forward = partial(apply, {"params": params}, inputs_bt, segments_bt=segments_bt)
-    if not isinstance(apply, VariablesApply) or apply.model.logits is None:
-        logits_btv, routing = split_routing(forward())
-        total, sums = sum_losses(logits_btv, targets_bt, mask_bt)
+    outputs, routing = _run_model(
+        apply, params, inputs_bt, segments_bt, is_routed=balance_loss is not None
+    )
+    if isinstance(targets_bt, PairTargets):
+        total, sums = _sum_dpo_loss(outputs, targets_bt, mask_bt, dpo_beta, by_hand)
+        mask_bt = _mark_pairs(targets_bt.pairs).astype(mask_bt.dtype)
     else:
-        outputs, head = forward(features=True)
-        x_btd, routing = split_routing(outputs)
-        vocab_major: Any = apply.model.vocab_major_logits
-
-        def cpu_loss_fn(x_btd, head, targets_bt, mask_bt):
-            return sum_losses(vocab_major(x_btd, head), targets_bt, mask_bt, axis=0)
-
-        operands = x_btd, head, targets_bt, mask_bt
-        total, sums = chunked_loss.sum_in_chunks(
-            apply.model.logits, sum_losses, *operands, vocab_major and cpu_loss_fn
-        )
+        total, sums = outputs.sum_over_targets(sum_losses, targets_bt, mask_bt)
     if routing is None:
         return total, sums
     if by_hand:  # each tensor shard has routed the same tokens, which must count once
@@ -170,3 +203,63 @@ def summed_loss(
     if balance_loss:
         total += balance_loss * sum_balancing_loss(routing, tokens_b)
     return total, (*sums, jnp.sum(tokens_b[:, None, None] * routing.load, axis=0))
+
+
+def _sum_dpo_loss(
+    outputs: _Outputs, targets: PairTargets, mask_bt: Array, beta: float, manual: bool
+) -> chunked_loss.Sums:
+    """Sums `-log sigmoid(margin)` over the pairs (DPO, arXiv 2305.18290, equation 7).
+
+    A pair's margin is `beta` times the gain of its log-odds over the reference model's.
+    The gradient is that of a cross-entropy whose weights depend on the margins, so a
+    first pass over the logits finds those.
+
+    Returns:
+        That sum, and the auxiliary sums of the loss, the pairs, the pairs with a
+        positive margin, and the margins.
+    """
+    constant = outputs._replace(values=jax.lax.stop_gradient(outputs.values))
+    log_odds_bt = _sum_log_odds(constant, targets, mask_bt, manual)
+    margin_bt = beta * (log_odds_bt - targets.reference)
+
+    def sum_losses(logits, targets_bt, weights_bt, axis=-1):
+        nll_bt, _ = _compute_nll(logits, targets_bt, axis, manual)
+        return jnp.sum(weights_bt * nll_bt), ()
+
+    weights_bt = mask_bt * beta * jax.nn.sigmoid(-margin_bt)
+    weighted, _ = outputs.sum_over_targets(sum_losses, targets.tokens, weights_bt)
+    is_counted_bt = _mark_pairs(targets.pairs)
+    terms = -jax.nn.log_sigmoid(margin_bt), 1.0, margin_bt > 0, margin_bt
+    sums = tuple(jnp.where(is_counted_bt, x, 0.0).sum() for x in terms)
+    return sums[0] + weighted - jax.lax.stop_gradient(weighted), sums
+
+
+def compute_log_odds(params: optax.Params, batch_bt: Batch, *, apply: Apply) -> Array:
+    """Returns `log p(chosen) - log p(rejected)` of the pair at each position."""
+    inputs_bt, targets, mask_bt, segments_bt = batch_bt
+    outputs, _ = _run_model(apply, params, inputs_bt, segments_bt, is_routed=False)
+    return _sum_log_odds(outputs, targets, mask_bt, manual=False)
+
+
+def _sum_log_odds(
+    outputs: _Outputs, targets: PairTargets, mask_bt: Array, manual: bool
+) -> Array:
+    # A pair's positions are consecutive, so this numbers the pairs of the micro-batch.
+    numbers_bt = jnp.cumsum(_mark_pairs(targets.pairs), axis=1)
+    rows, length = mask_bt.shape
+    slots_bt = numbers_bt + length * jnp.arange(rows)[:, None]
+
+    def sum_by_pair(logits, labels_bt2, mask_bt, axis=-1):
+        nll_bt, _ = _compute_nll(logits, labels_bt2[..., 0], axis, manual)
+        sums = jnp.zeros(rows * length).at[labels_bt2[..., 1]].add(-mask_bt * nll_bt)
+        return sums.sum(), (sums,)
+
+    labels_bt2 = jnp.stack([targets.tokens, slots_bt], axis=-1)
+    _, (log_odds,) = outputs.sum_over_targets(sum_by_pair, labels_bt2, mask_bt)
+    return log_odds[slots_bt]
+
+
+def _mark_pairs(pairs_bt: Array) -> Array:
+    """Returns whether each position is the first of a pair."""
+    previous_bt = jnp.pad(pairs_bt[:, :-1], ((0, 0), (1, 0)), constant_values=-1)
+    return (pairs_bt != previous_bt) & (pairs_bt >= 0)

@@ -31,6 +31,8 @@ Apply = Callable[..., Any]
 """`(weights, tokens int32[b, t]) -> logits float32[b, t, vocab]`. With
 `data.isolate_documents` it also gets `segments`, int32[b, t], the document id of each
 token; attention must not cross documents."""
+DPO_BETA = 0.1
+"""The default of the DPO paper (arXiv 2305.18290), and of TRL."""
 
 
 class Layers(NamedTuple):
@@ -183,9 +185,12 @@ def check_segments(apply: Apply, name: str) -> None:
 def document_end(run: Any, model: Model, tokens: Tokens) -> int | None:
     """Returns the token at which documents are isolated; None if they are not.
 
-    Conversations are always isolated, if the model supports it.
+    Conversations are always isolated, if the model supports it, and then so are the
+    other corpora of their mixture.
     """
-    is_chat = tokens.flags("train") is not None and takes_segments(model.apply)
+    corpora = [tokens, *(other.tokens for other in tokens.mix)]
+    is_chat = any(corpus.flags("train") is not None for corpus in corpora)
+    is_chat = is_chat and takes_segments(model.apply)
     return tokens.tokenizer.eos if run.data.isolate_documents or is_chat else None
 
 
@@ -200,7 +205,7 @@ class VariablesApply:
         variables: Mapping[str, optax.Params],
         tokens_bt: jax.Array,
         *,
-        segments_bt: jax.Array | None = None,
+        segments_bt: Any = None,
         features: bool = False,
     ) -> Any:
         """Calls the model's `apply`, or its `features`."""

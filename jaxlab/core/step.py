@@ -13,9 +13,10 @@ from jaxtyping import Array
 
 from jaxlab.core.chunked_loss import zeros_like_result
 from jaxlab.core.loss import Apply, summed_loss
+from jaxlab.core.model import DPO_BETA
 from jaxlab.core.param_types import merge_params
 from jaxlab.core.state import State, TrainState, with_frozen
-from jaxlab.data import Batch
+from jaxlab.data import Batch, PairTargets
 from jaxlab.parallel import collectives
 
 Gradient = Callable[..., tuple[Any, ...]]
@@ -32,6 +33,7 @@ def mean_gradient(
     row_axes: tuple[str, ...] | None = None,
     with_counts: bool = False,
     balance_loss: float | None = None,
+    dpo_beta: float = DPO_BETA,
 ) -> tuple[Any, ...]:
     """Computes the gradient of the mean loss, with gradient accumulation.
 
@@ -49,9 +51,10 @@ def mean_gradient(
         with_counts: also return the `counts` of `apply_gradient`.
         balance_loss: for the `apply` of a `Model.routed`, the coefficient of the load
             balancing loss.
+        dpo_beta: the scale of the margins, if the batch has preference pairs.
 
     Returns:
-        The gradient, like `params`, and the mean loss in nats per token.
+        The gradient, like `params`, and the mean loss in nats per token, or per pair.
     """
     manual = row_axes is not None
     loss = partial(
@@ -61,6 +64,7 @@ def mean_gradient(
         by_hand=manual,
         count_correct=with_counts,
         balance_loss=balance_loss,
+        dpo_beta=dpo_beta,
     )
     grad_fn = jax.grad(
         lambda p, micro: loss(merge_params(p, frozen), micro), has_aux=True
@@ -79,8 +83,10 @@ def mean_gradient(
     if not with_counts:
         return means
     counts = {"tokens": count, "correct": further[0]}
+    if isinstance(batch.targets_abt, PairTargets):
+        counts = {"pairs": count, "correct": further[0], "margin": further[1] / divisor}
     if balance_loss is not None:
-        tokens_ln = further[1]
+        tokens_ln = further[-1]
         counts["expert_load"] = tokens_ln.max() * tokens_ln.shape[-1] / divisor
     return *means, counts
 
@@ -165,7 +171,8 @@ def apply_gradient(
         loss: the mean loss in nats per token.
         counts: metrics to pass on: `tokens`, the targets in the loss, and `correct`,
             those of them with the top logit. Experts add `expert_load`, the tokens of
-            the busiest one over those of the average one.
+            the busiest one over those of the average one. DPO has `pairs` in place
+            of `tokens`, and their mean `margin`.
         tx: the optimizer.
         ema: decay of the moving average of the weights.
         on_nonfinite: see above.
@@ -225,18 +232,24 @@ def apply_gradient(
 
 
 def eval_step(
-    params: chex.ArrayTree, batch: Batch, *, apply: Apply, tokens: int | None = None
-) -> tuple[Array, Array]:
+    params: chex.ArrayTree,
+    batch: Batch,
+    *,
+    apply: Apply,
+    tokens: int | None = None,
+    dpo_beta: float = DPO_BETA,
+) -> tuple[Array, ...]:
     """Returns the summed loss in nats and the number of targets of a batch.
 
     Only the first micro-batch is used; evaluation batches have one. With `tokens`, it
     is computed in the pieces of `split_micro_batches`, and those without targets are
-    skipped.
+    skipped. For preference pairs, it returns the sums of the loss, the pairs, the pairs
+    with a positive margin, and the margins.
     """
     batch = jax.tree.map(lambda x: x[:1], batch)
 
     def sum_losses(micro):
-        return summed_loss(params, micro, apply=apply, z_loss=0.0)[1]
+        return summed_loss(params, micro, apply=apply, z_loss=0.0, dpo_beta=dpo_beta)[1]
 
     if tokens is None:
         return _sum_over_micro_batches(sum_losses, batch)
@@ -250,7 +263,7 @@ def _skip_padding(function: Callable[[Batch], Any], micro: Batch) -> Any:
     return jax.lax.cond(jnp.any(micro.mask_abt != 0), function, lambda _: zeros, micro)
 
 
-def mean_loss(sums: list[tuple[chex.Numeric, chex.Numeric]]) -> tuple[float, int]:
+def mean_loss(sums: list[tuple[chex.Numeric, ...]]) -> tuple[float, int]:
     """Reduces `eval_step`'s sums in float64 to the mean loss and the token count."""
-    nll, count = np.asarray(jax.device_get(sums), np.float64).sum(axis=0).tolist()
+    nll, count, *_ = np.asarray(jax.device_get(sums), np.float64).sum(axis=0).tolist()
     return nll / count, int(count)

@@ -7,11 +7,13 @@ Grain datasets.
 
 from jaxlab.data.batches import (
     Batch,
+    PairTargets,
     count_sequences,
     eval_batches,
     prefetch,
     train_batches,
 )
+from jaxlab.data.prefixes import PrefixTree
 from jaxlab.data.token_files import (
     Tokens,
     describe_corpus,
@@ -25,6 +27,8 @@ from jaxlab.data.tokenizer import ChatText, Tokenizer, byte_tokenizer, load_toke
 __all__ = [
     "Batch",
     "ChatText",
+    "PairTargets",
+    "PrefixTree",
     "Tokenizer",
     "Tokens",
     "byte_tokenizer",

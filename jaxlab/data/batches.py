@@ -4,8 +4,8 @@ A run therefore resumes exactly from its step number, and neither the number of 
 nor gradient accumulation changes which sequences a step trains on.
 
 Sequence i is `tokens[i * length : i * length + length + 1]`, with targets shifted by
-one. Conversations are packed instead (`data.packing`). For training, each epoch also
-changes which documents share a sequence (`data.shuffle`).
+one. Conversations are packed instead (`data.packing`, `data.prefixes`). For training,
+each epoch also changes which documents share a sequence (`data.shuffle`).
 
 The order of the batches depends on Grain's permutation.
 
@@ -20,10 +20,11 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from fractions import Fraction
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
+from jaxlab.data import prefixes
 from jaxlab.data.encode import IN_LOSS
 from jaxlab.data.packing import Overlong, Packing, find_spans, pack, token_offsets
 from jaxlab.data.sharded_array import ShardedArray, TokenArray
@@ -39,9 +40,26 @@ class Batch(NamedTuple):
     """The token sequences of one step, each array [micro-batches, examples, length]."""
 
     inputs_abt: np.ndarray  # int32
-    targets_abt: np.ndarray  # int32, the token after each input
+    targets_abt: Any  # int32, the token after each input; or `PairTargets`
     mask_abt: np.ndarray  # float32, the loss weight of each target
-    segments_abt: np.ndarray | None  # int32 document ids 1, 2, ...; 0 for padding
+    segments_abt: Any  # int32 document ids from 1, 0 for padding; `PrefixTree`; or None
+
+
+class PairTargets(NamedTuple):
+    """The targets of preference pairs; the mask is -1 in a rejected answer."""
+
+    tokens: Any  # int32, the token after each input
+    pairs: Any  # int32, the pair's index in its token file; -1 for padding
+    reference: Any  # float32, the pair's log-odds under the reference model, or 0
+
+
+class _Format(NamedTuple):
+    """The arguments of `train_batches` that decide what a sequence holds."""
+
+    length: int
+    eos: int | None
+    overlong: Overlong
+    share_prefixes: bool
 
 
 class _Sequences(NamedTuple):
@@ -75,6 +93,7 @@ def train_batches(
     mix: Sequence[MixedCorpus] = (),
     documents: np.ndarray | None = None,
     shuffle_documents: bool = True,
+    share_prefixes: bool = False,
 ) -> grain.MapDataset[Batch]:
     """Returns an infinite, shuffled dataset whose item `step` is that step's batch.
 
@@ -104,6 +123,9 @@ def train_batches(
             chunked into sequences in the order that it has.
         shuffle_documents: whether each epoch draws anew which conversations, or
             `documents`, share a sequence. False gives the batches of jaxlab 0.7.
+        share_prefixes: pack a prefix that rows have in common once in each sequence.
+            Batches then have a `PrefixTree`, which the built-in model takes as its
+            segments. All corpora must have `flags`.
 
     Returns:
         Batches of shape [accumulate, len(rows), length].
@@ -126,7 +148,9 @@ def train_batches(
         raise ConfigError(
             f"batch size {batch} must be divisible by the {accumulate} micro-batches"
         )
-    index = partial(_index_epochs, length, eos, overlong, shuffle_documents)
+    index = partial(
+        _index_epochs, _Format(length, eos, overlong, share_prefixes), shuffle_documents
+    )
     corpora = [index(tokens, flags, documents, epochs is not None)]
     for name, _, other in mix:
         starts = other.find_short_documents(length) if shuffle_documents else None
@@ -180,6 +204,7 @@ def count_sequences(
     length: int,
     overlong: Overlong = "truncate",
     epochs: float | None = None,
+    share_prefixes: bool = False,
 ) -> int:
     """Returns the number of training sequences in one epoch, or in `epochs` of them.
 
@@ -189,7 +214,9 @@ def count_sequences(
     Raises:
         UserError: there is no sequence to train on.
     """
-    index = partial(_index_epochs, length, None, overlong, False)
+    index = partial(
+        _index_epochs, _Format(length, None, overlong, share_prefixes), False
+    )
     sequences = index(tokens.train, tokens.flags("train"), None, epochs is not None)
     passes = 1.0 if epochs is None else epochs
     return _count_examples(sequences.size, passes, _get_fractions(tokens.mix)[0])
@@ -207,6 +234,7 @@ def eval_batches(
     overlong: Overlong = "split",
     spread: bool = True,
     max_sequences: int | None = None,
+    share_prefixes: bool = False,
 ) -> grain.MapDataset[Batch]:
     """Returns an unshuffled dataset that covers every target exactly once.
 
@@ -227,6 +255,7 @@ def eval_batches(
         spread: if false, `limit` takes the first batches instead of a sample.
         max_sequences: like `limit`, but in sequences, so that the sample does not
             depend on `batch`. With both, the lower limit applies.
+        share_prefixes: as in `train_batches`.
 
     Returns:
         Batches of shape [1, len(rows), length].
@@ -257,9 +286,13 @@ def eval_batches(
     if rows is not None:
         rows_1b = rows_1b[:, np.asarray(rows)]
 
-    sequences, gather = _index_sequences(tokens, length, eos, flags, overlong, True)
+    form = _Format(length, eos, overlong, share_prefixes)
+    sequences, gather = _index_sequences(form, tokens, flags, True)
     if not sequences:
-        sequences, gather = _index_sequences(tokens, length, eos, flags, "split", True)
+        form = form._replace(overlong="split")
+        sequences, gather = _index_sequences(form, tokens, flags, True)
+    if not sequences:
+        raise UserError(f"no held-out pair fits into {length} tokens: raise --seq-len")
 
     size = sequences
     if limit is not None:
@@ -352,19 +385,18 @@ def _count_examples(sequences: int, epochs: float, fraction: Fraction) -> int:
 
 
 def _index_epochs(
-    length: int,
-    eos: int | None,
-    overlong: Overlong,
+    form: _Format,
     shuffle: bool,
     tokens: TokenArray,
     flags: TokenArray | None,
     documents: np.ndarray | None,
     pad_last: bool,
 ) -> _Epochs:
+    length, eos, overlong, _ = form
     if shuffle and flags is not None:
-        epochs = _index_shuffled_packs(tokens, flags, length, eos, overlong)
+        epochs = _index_shuffled_packs(form, tokens, flags)
     else:
-        sequences = _index_sequences(tokens, length, eos, flags, overlong, pad_last)
+        sequences = _index_sequences(form, tokens, flags, pad_last)
         epochs = _Epochs(sequences.size, lambda seed: sequences)
         if shuffle and documents is not None:
             epochs = _index_shuffled_text(tokens, documents, length, eos, epochs.size)
@@ -374,20 +406,27 @@ def _index_epochs(
 
 
 def _index_shuffled_packs(
-    tokens: TokenArray,
-    flags: TokenArray,
-    length: int,
-    eos: int | None,
-    overlong: Overlong,
+    form: _Format, tokens: TokenArray, flags: TokenArray
 ) -> _Epochs:
-    packing = pack(flags, length, overlong)
+    packing, gather = _pack(form, tokens, flags)
 
     def arrange(seed: int) -> _Sequences:
         shuffled = shuffle_packing(packing, seed)
-        gather = partial(_gather_packed, tokens, flags, shuffled, eos is not None)
-        return _Sequences(packing.sequences, gather)
+        return _Sequences(packing.sequences, partial(gather, shuffled))
 
     return _Epochs(packing.sequences, arrange)
+
+
+def _pack(
+    form: _Format, tokens: TokenArray, flags: TokenArray
+) -> tuple[Packing, Callable[[Packing, np.ndarray], Batch]]:
+    """Returns the packing of conversations or pairs, and the function to gather it."""
+    length, eos, overlong, share = form
+    if not (share or prefixes.has_pairs(flags)):
+        gather = partial(_gather_packed, tokens, flags, eos is not None)
+        return pack(flags, length, overlong), gather
+    examples, packing = prefixes.pack_examples(tokens, flags, length, overlong, share)
+    return packing, partial(_gather_examples, examples, flags[:], share)
 
 
 def _index_shuffled_text(
@@ -422,21 +461,14 @@ def _explain_no_sequences(
 
 
 def _index_sequences(
-    tokens: TokenArray,
-    length: int,
-    eos: int | None,
-    flags: TokenArray | None,
-    overlong: Overlong,
-    pad_last: bool,
+    form: _Format, tokens: TokenArray, flags: TokenArray | None, pad_last: bool
 ) -> _Sequences:
     if flags is not None:
-        packing = pack(flags, length, overlong)
-        with_segments = eos is not None
-        gather = partial(_gather_packed, tokens, flags, packing, with_segments)
-        return _Sequences(packing.sequences, gather)
+        packing, gather = _pack(form, tokens, flags)
+        return _Sequences(packing.sequences, partial(gather, packing))
     targets = len(tokens) - 1
-    count = -(-targets // length) if pad_last else targets // length
-    return _Sequences(count, partial(_gather_text, tokens, length, eos))
+    count = -(-targets // form.length) if pad_last else targets // form.length
+    return _Sequences(count, partial(_gather_text, tokens, form.length, form.eos))
 
 
 def _gather_mixed(
@@ -450,13 +482,15 @@ def _gather_mixed(
         for corpus in np.unique(corpus_of).tolist()
     ]
     order_ab = corpus_of.argsort(kind="stable").argsort().reshape(corpus_ab.shape)
-    inputs, targets, mask, segments = zip(*parts, strict=True)
-    return Batch(
-        np.concatenate(inputs)[order_ab],
-        np.concatenate(targets)[order_ab],
-        np.concatenate(mask)[order_ab],
-        None if segments[0] is None else np.concatenate(segments)[order_ab],
-    )
+    return _join(parts, lambda arrays: np.concatenate(arrays)[order_ab])
+
+
+def _join(parts: Sequence[Any], join: Callable[[Any], np.ndarray]) -> Any:
+    """Joins the corresponding arrays of nested named tuples, without importing JAX."""
+    if isinstance(first := parts[0], tuple):
+        fields: Any = (_join(field, join) for field in zip(*parts, strict=True))
+        return type(first)(*fields)
+    return None if first is None else join(parts)
 
 
 def _gather_text(
@@ -490,8 +524,8 @@ def _gather_text(
 def _gather_packed(
     tokens: TokenArray,
     flags: TokenArray,
-    packing: Packing,
     with_segments: bool,
+    packing: Packing,
     sequences_ab: np.ndarray,
 ) -> Batch:
     """Gathers sequences of packed conversations."""
@@ -510,6 +544,28 @@ def _gather_packed(
         mask.reshape(shape_abt),
         segments.reshape(shape_abt) if with_segments else None,
     )
+
+
+def _gather_examples(
+    examples: prefixes.Examples,
+    flags: np.ndarray,
+    share: bool,
+    packing: Packing,
+    sequences_ab: np.ndarray,
+) -> Batch:
+    """Gathers sequences of pairs, or of conversations that share prefixes."""
+    sequences = sequences_ab.ravel().tolist()
+    layouts = [prefixes.lay_out(examples, packing, i) for i in sequences]
+    shape_abt = (*sequences_ab.shape, packing.length)
+    offsets, indices, rows, tree = _join(layouts, lambda x: np.reshape(x, shape_abt))
+    valid = rows > 0
+    inputs = examples.ids[offsets].astype(np.int32) * valid
+    targets = examples.ids[offsets + 1].astype(np.int32) * valid
+    mask = ((flags[offsets + 1] & IN_LOSS > 0) & valid).astype(np.float32)
+    if examples.starts_nr.shape[1] == 2:
+        mask[valid & (rows % 2 == 0)] *= -1
+        targets = PairTargets(targets, indices, np.zeros_like(mask))
+    return Batch(inputs, targets, mask, tree if share else rows)
 
 
 def _read_rows(

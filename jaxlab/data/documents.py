@@ -1,11 +1,12 @@
 """Reads the documents of one file, and accounts for each of its records."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
 from typing import Any, NamedTuple
 
 from jaxlab.data import id_columns, readers
-from jaxlab.data.chat import layouts
-from jaxlab.data.chat.messages import Messages, parse_cell
+from jaxlab.data.chat import layouts, preferences
+from jaxlab.data.chat.messages import Messages
 from jaxlab.data.chat.template import Conversation
 from jaxlab.data.chat.turns import join_pair
 from jaxlab.data.report import Report
@@ -102,6 +103,11 @@ def has_loss_mask(text: str) -> bool:
     return isinstance(text, Conversation)
 
 
+def is_pair(text: str) -> bool:
+    """Returns whether a document is a preference pair."""
+    return isinstance(text, Conversation) and text.rejected is not None
+
+
 def hash_content(text: str) -> RowHash:
     """Returns the hashes of a document's prompt and of its whole record."""
     if isinstance(text, Conversation):
@@ -142,7 +148,7 @@ def _read_records(
         except UserError as error:
             raise UserError(f"{file.path}, {position}: {error}") from None
         if texts is None:
-            error = _describe_preferences(row, options) or _MissingFieldError(
+            error = _MissingFieldError(
                 "column" if names else "field", options, names or row
             )
             where = file.path if names else f"{file.path}, {position}"
@@ -153,23 +159,6 @@ def _read_records(
             yield Document(f"{file.name}:{number}", text)
     for line in titles:
         report.add(["dropped: a line above the header"], f"{file.name}, line {line}")
-
-
-def _describe_preferences(row: Mapping[str, Any], options: ReadOptions) -> str | None:
-    """Returns the error for a record of preference data; None for any other."""
-    is_mapped = options.columns or options.text_field != "text"
-    if is_mapped or (pair := layouts.find_preference_pair(row)) is None:
-        return None
-    chosen, rejected = pair
-    has_prompt = layouts.parse_conversation({**row, "completion": ""}) is not None
-    option = f"columns {'response' if has_prompt else 'messages'}={chosen}"
-    if not has_prompt and isinstance(parse_cell(row[chosen]), str):
-        option = f"text-field {chosen}"
-    return (
-        f"preference pairs ({chosen} and {rejected}, as for DPO) are not supported; to"
-        f" fine-tune on {chosen} alone, pass --data.{option}"
-        f" (`jaxlab data`: --{option})"
-    )
 
 
 def _convert_record(
@@ -192,15 +181,15 @@ def _convert_record(
     has_text = has_text and not mapping
     # A table of texts and conversations has empty cells for the other kind.
     if not has_text or (text in (None, "") and field == "text"):
+        if _is_pair(row, mapping, notes):
+            pair = preferences.parse_pair(row, mapping, notes)
+            render = partial(_render_conversation, options)
+            return pair and [*preferences.render_pair(pair, render, notes)]
         messages = layouts.parse_conversation(row, mapping, notes)
         if messages is not None:
-            # LLaMA-Factory's preference data has its prompt in a conversation.
-            is_unanswered = not messages or messages[-1]["role"] != "assistant"
-            if is_unanswered and _describe_preferences(row, options):
-                return None
             if field != "text":
                 notes.append(f'converted: a row without "{field}" is a conversation')
-            return _render_conversation(messages, options, notes)
+            return _render_conversation(options, messages, notes)
     if not mapping and (isinstance(text, list) or not text):
         if (parsed := id_columns.parse_ids(row, field)) is not None:
             layouts.note_unused_columns(row, {*parsed[1]}, notes)
@@ -219,8 +208,27 @@ def _convert_record(
     return [_check_unicode(text)]
 
 
+def _is_pair(
+    row: Mapping[str, Any], mapping: Mapping[str, str], notes: list[str]
+) -> bool:
+    """Returns whether a record is preference data, and has no response besides."""
+    if (names := preferences.find_pair_columns(row, mapping)) is None:
+        return False
+    if "chosen" in mapping:
+        return True
+    messages = layouts.parse_conversation(row, mapping)
+    if not messages or messages[-1]["role"] != "assistant":
+        return True
+    if not mapping:
+        notes.append(
+            "dropped: a preference pair beside a response; for DPO, pass --data.columns"
+            " chosen={} rejected={}".format(*names)
+        )
+    return False
+
+
 def _render_conversation(
-    messages: Messages, options: ReadOptions, notes: list[str]
+    options: ReadOptions, messages: Messages, notes: list[str]
 ) -> list[str]:
     render = options.render or join_pair
     if (texts := render(messages, notes)) is None:

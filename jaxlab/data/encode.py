@@ -20,7 +20,7 @@ import numpy as np
 from jaxlab.data.chat import Conversation
 from jaxlab.data.documents import Document, has_loss_mask
 from jaxlab.data.id_columns import TokenIds
-from jaxlab.data.report import DOCUMENT_START, IN_LOSS
+from jaxlab.data.report import DOCUMENT_START, IN_LOSS, PAIR_ROW_START
 from jaxlab.data.tokenizer import ChatText, Tokenizer, bos_ids, train_bpe
 from jaxlab.errors import UserError
 
@@ -39,6 +39,7 @@ class _Chunk(NamedTuple):
     last: bool  # ends its document, so EOS follows
     in_loss: bool = True
     in_conversation: bool = False  # so that BOS is not in the loss
+    start_flag: int = DOCUMENT_START  # of the first token, if `first`
 
 
 def describe_tokenizer(tokenizer: Tokenizer) -> dict[str, Any]:
@@ -133,10 +134,10 @@ def _write_chunks(
         for chunk in batch:
             sink = sinks[chunk.split]
             text = chunk.text
-            sink.documents += chunk.last
+            sink.documents += chunk.last and chunk.start_flag != PAIR_ROW_START
             if isinstance(text, TokenIds):  # stored as given, without BOS or EOS
                 in_loss = True if text.in_loss is None else text.in_loss
-                sink.write(text.ids.astype(dtype), in_loss, first=True)
+                sink.write(text.ids.astype(dtype), in_loss, chunk.start_flag)
                 continue
             ids = next(encoded)
             chat = isinstance(text, ChatText)
@@ -145,8 +146,9 @@ def _write_chunks(
             # Chat-formatted text brings its own BOS and EOS.
             has_bos = chat or ids[: start.size].tolist() == start.tolist()
             if chunk.first and not has_bos:
-                sink.write(start, not chunk.in_conversation, first=True)
-            sink.write(ids.astype(dtype), chunk.in_loss, chunk.first and has_bos)
+                sink.write(start, not chunk.in_conversation, chunk.start_flag)
+            start_flag = chunk.start_flag if chunk.first and has_bos else 0
+            sink.write(ids.astype(dtype), chunk.in_loss, start_flag)
             if chunk.last and not chat and ids[-1:].tolist() != [tokenizer.eos]:
                 sink.write(np.array([tokenizer.eos], dtype), chunk.in_loss)
     return special
@@ -189,7 +191,7 @@ class _TokenWriter:
         self.flags_digest = hashlib.sha256()
 
     def write(
-        self, ids: np.ndarray, in_loss: bool | np.ndarray = True, first: bool = False
+        self, ids: np.ndarray, in_loss: bool | np.ndarray = True, start_flag: int = 0
     ) -> None:
         self.file.write(ids.data)
         if self.flags is not None:
@@ -197,8 +199,8 @@ class _TokenWriter:
                 flags = bytearray([IN_LOSS * in_loss]) * ids.size
             else:
                 flags = bytearray((IN_LOSS * in_loss).astype(np.uint8).data)
-            if first and flags:
-                flags[0] |= DOCUMENT_START
+            if flags:
+                flags[0] |= start_flag
             self.flags.write(flags)
             self.flags_digest.update(flags)
         self.digest.update(ids.data)
@@ -240,7 +242,11 @@ def _chunk_documents(
 def _chunk_text(split: str, text: str, start: int, stop: int) -> Iterator[_Chunk]:
     """Chunks a long text at line ends, where tokenization is least affected."""
     if isinstance(text, Conversation):
-        yield from _chunk_conversation(split, text)
+        if text.rejected is None:
+            yield from _chunk_conversation(split, text, DOCUMENT_START)
+            return
+        yield from _chunk_conversation(split, text, DOCUMENT_START | PAIR_ROW_START)
+        yield from _chunk_conversation(split, text.rejected, PAIR_ROW_START)
         return
     if isinstance(text, TokenIds):
         yield _Chunk(split, TokenIds(text.ids[start:stop], text.in_loss), True, True)
@@ -254,7 +260,7 @@ def _chunk_text(split: str, text: str, start: int, stop: int) -> Iterator[_Chunk
         start = end
 
 
-def _chunk_conversation(split: str, text: Conversation) -> Iterator[_Chunk]:
+def _chunk_conversation(split: str, text: Conversation, flag: int) -> Iterator[_Chunk]:
     """Chunks a conversation at the boundaries of the assistant's turns.
 
     A response then follows the same prompt tokens as at inference time. Tokenized
@@ -264,7 +270,8 @@ def _chunk_conversation(split: str, text: Conversation) -> Iterator[_Chunk]:
     answers = {start for start, _ in text.answers}
     for start, stop in itertools.pairwise(boundaries):
         part = text[start:stop] if text.plain else ChatText(text[start:stop])
-        yield _Chunk(split, part, start == 0, stop == len(text), start in answers, True)
+        is_last = stop == len(text)
+        yield _Chunk(split, part, start == 0, is_last, start in answers, True, flag)
 
 
 def _batch_chunks(chunks: Iterable[_Chunk]) -> Iterator[list[_Chunk]]:

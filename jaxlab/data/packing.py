@@ -10,7 +10,7 @@ A chunk of n targets takes n positions: a conversation's last token is not an in
 from __future__ import annotations
 
 import functools
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
@@ -44,11 +44,14 @@ class Packing(NamedTuple):
     sizes: np.ndarray  # int64, length of each chunk
     bounds: np.ndarray  # int64; sequence i has chunks bounds[i] to bounds[i + 1]
     length: int  # sequence length
-    cut: int  # number of conversations that were split
+    groups: np.ndarray  # int64; the chunks of a group can take each other's slots
+    cut: int = 0  # number of conversations that were split
     truncated: int = 0  # conversations that lost their last turns
     dropped: int = 0  # overlong conversations that were dropped
     without_loss: int = 0  # conversations dropped because nothing is in the loss
     lost_targets: int = 0  # loss tokens in what was truncated or dropped
+    dropped_pairs: int = 0  # preference pairs that are longer than a sequence
+    shared: int = 0  # positions that shared prefixes save
 
     @property
     def sequences(self) -> int:
@@ -58,10 +61,19 @@ class Packing(NamedTuple):
     @property
     def padding(self) -> float:
         """The fraction of positions that are padding."""
-        return 1 - int(self.sizes.sum()) / max(self.sequences * self.length, 1)
+        used = int(self.sizes.sum()) - self.shared
+        return 1 - used / max(self.sequences * self.length, 1)
 
     def __str__(self) -> str:
         text = f"packed into {self.sequences:,} sequences, {self.padding:.1%} padding"
+        if self.shared:
+            saved = self.shared / self.sizes.sum()
+            text += f"; shared prefixes save {saved:.1%} of the tokens"
+        if self.dropped_pairs:
+            text += (
+                f"; {self.dropped_pairs:,} pairs longer than {self.length} tokens are"
+                " dropped"
+            )
         if self.cut:
             text += f"; {self.cut:,} longer than {self.length} tokens are split"
         if self.truncated or self.dropped:
@@ -76,14 +88,20 @@ class Packing(NamedTuple):
 
 
 def pack(flags: TokenArray, length: int, overlong: Overlong = "split") -> Packing:
-    """Packs the conversations that `flags` (see `data.encode`) delimit.
+    """Packs the conversations that `flags` (see `data.encode`) delimit."""
+    starts, sizes, counts = select_chunks(flags, length, overlong)
+    packing = arrange(starts, sizes, fit_best(sizes, length), length, groups=sizes)
+    return packing._replace(**counts)
 
-    Sequences are ordered by the file offset of their longest chunk.
-    """
+
+def select_chunks(
+    flags: TokenArray, length: int, overlong: Overlong
+) -> tuple[np.ndarray, np.ndarray, dict[str, Any]]:
+    """Returns the chunks' starts and sizes, and the counts of `Packing`."""
     spans = find_spans(flags)
     document_starts = spans.document_starts
     kept = np.diff(document_starts, append=len(flags))
-    counts = ()
+    counts = {}
     if overlong != "split":
         kept, counts = _fit_documents(spans, kept, length, overlong)
     targets = np.maximum(kept - 1, 0)
@@ -93,24 +111,33 @@ def pack(flags: TokenArray, length: int, overlong: Overlong = "split") -> Packin
     skipped = (np.arange(len(first_chunk)) - first_chunk) * length
     starts = np.repeat(document_starts, num_chunks) + skipped
     sizes = np.minimum(np.repeat(targets, num_chunks) - skipped, length)
+    return starts, sizes, counts | {"cut": int((num_chunks > 1).sum())}
 
-    longest_first = np.argsort(-sizes, kind="stable")
-    starts = starts[longest_first]
-    sizes = sizes[longest_first]
-    sequence = _best_fit(np.bincount(sizes, minlength=length + 1), length)
-    longest = np.unique(sequence, return_index=True)[1]
+
+def arrange(
+    starts: np.ndarray,
+    sizes: np.ndarray,
+    sequences: np.ndarray,
+    length: int,
+    groups: np.ndarray,
+) -> Packing:
+    """Returns the packing that has each chunk in the sequence of that index.
+
+    Sequences are ordered by the file offset of their longest chunk.
+    """
+    longest_first = np.lexsort((starts, -sizes))
+    longest = longest_first[np.unique(sequences[longest_first], return_index=True)[1]]
     rank = np.empty_like(longest)
     rank[np.argsort(starts[longest])] = np.arange(len(longest))
-    sequence = rank[sequence]
-    order = np.lexsort((starts, sequence))
-    bounds = np.searchsorted(sequence[order], np.arange(len(longest) + 1))
-    num_split = int((num_chunks > 1).sum())
-    return Packing(starts[order], sizes[order], bounds, length, num_split, *counts)
+    sequences = rank[sequences]
+    order = np.lexsort((starts, sequences))
+    bounds = np.searchsorted(sequences[order], np.arange(len(longest) + 1))
+    return Packing(starts[order], sizes[order], bounds, length, groups[order])
 
 
 def _fit_documents(
     spans: Spans, sizes: np.ndarray, length: int, overlong: Overlong
-) -> tuple[np.ndarray, tuple[int, int, int, int]]:
+) -> tuple[np.ndarray, dict[str, int]]:
     """Applies `overlong` to the documents, and counts what is lost.
 
     Args:
@@ -122,8 +149,7 @@ def _fit_documents(
 
     Returns:
         The number of tokens to keep of each document, which is 0 if it is dropped, and
-        the counts `truncated`, `dropped`, `without_loss` and `lost_targets` of
-        `Packing`.
+        the counts of `Packing`.
     """
     starts, loss_starts, loss_stops = spans
     # Document d has the runs first[d] to last[d], and keeps those before end[d].
@@ -138,12 +164,12 @@ def _fit_documents(
     not_a_target = np.isin(starts, loss_starts)  # a document's first token
     targets = before_run[last] - before_run[first] - not_a_target
     kept_targets = np.maximum(before_run[end] - before_run[first] - not_a_target, 0)
-    return np.where(kept_targets > 0, kept, 0), (
-        int((is_overlong & (kept_targets > 0)).sum()),
-        int(((targets > 0) & (kept_targets == 0)).sum()),
-        int((targets == 0).sum()),
-        int((targets - kept_targets).sum()),
-    )
+    return np.where(kept_targets > 0, kept, 0), {
+        "truncated": int((is_overlong & (kept_targets > 0)).sum()),
+        "dropped": int(((targets > 0) & (kept_targets == 0)).sum()),
+        "without_loss": int((targets == 0).sum()),
+        "lost_targets": int((targets - kept_targets).sum()),
+    }
 
 
 def measure_longest_conversation(flags: TokenArray | None) -> int:
@@ -160,7 +186,7 @@ def measure_lost_fraction(flags: TokenArray, length: int) -> float:
     """Returns the fraction of the tokens in the loss that truncation removes."""
     spans = find_spans(flags)
     sizes = np.diff(spans.document_starts, append=len(flags))
-    *_, lost = _fit_documents(spans, sizes, length, "truncate")[1]
+    lost = _fit_documents(spans, sizes, length, "truncate")[1]["lost_targets"]
     return lost / max(int((spans.loss_stops - spans.loss_starts).sum()), 1)
 
 
@@ -213,12 +239,12 @@ def _scan(flags: TokenArray) -> Spans:
 _scan_once = functools.lru_cache(maxsize=16)(_scan)  # each scan downloads the flags
 
 
-def _best_fit(counts: np.ndarray, length: int) -> np.ndarray:
-    """Returns the sequence index of each chunk, longest chunk first.
+def fit_best(sizes: np.ndarray, length: int) -> np.ndarray:
+    """Returns the sequence index of each chunk, by best-fit decreasing.
 
-    `counts[size]` is the number of chunks of that size. Chunks of equal size, and
-    sequences with equal free space, are processed together.
+    Chunks of equal size, and sequences with equal free space, are processed together.
     """
+    counts = np.bincount(sizes)
     assignment = [np.zeros(0, np.int64)]
     by_free_space: dict[int, list[np.ndarray]] = {}
     free_sizes = total = 0  # bit r of `free_sizes`: a sequence has r free positions
@@ -249,4 +275,6 @@ def _best_fit(counts: np.ndarray, length: int) -> np.ndarray:
                 record_free(candidates[full : full + 1], free - rest * size)
             record_free(candidates[full + (rest > 0) :], free)
             remaining -= full * capacity + rest
-    return np.concatenate(assignment)
+    sequences = np.empty(len(sizes), np.int64)
+    sequences[np.argsort(-sizes, kind="stable")] = np.concatenate(assignment)
+    return sequences

@@ -23,6 +23,8 @@ IN_LOSS = 1
 """The bit of a token's flags that includes it in the loss."""
 DOCUMENT_START = 2
 """The bit of a token's flags that marks the first token of a document."""
+PAIR_ROW_START = 4
+"""The bit that marks the first tokens of a document's chosen and rejected row."""
 IN_THE_LOSS = "response in the loss"
 AS_CONTEXT = "response as context"
 _UNUSED = "unused column: "

@@ -10,16 +10,16 @@ from jaxlab.data.packing import Packing
 
 
 def shuffle_packing(packing: Packing, seed: int) -> Packing:
-    """Permutes the chunks of each size among their slots.
+    """Permutes the chunks of each of `Packing.groups` among their slots.
 
-    Best-fit decreasing depends only on the sizes, so this is the packing of a shuffled
-    file. It has the same number of sequences and the same padding.
+    Packing depends only on sizes and shared prefixes, which a group has in common, so
+    this is the packing of a shuffled file. It has the same number of sequences.
     """
-    slots = np.argsort(packing.sizes, kind="stable")
-    chunks = np.lexsort((_draw_keys(len(slots), seed), packing.sizes))
-    starts = np.empty_like(packing.starts)
-    starts[slots] = packing.starts[chunks]
-    return packing._replace(starts=starts)
+    slots = np.argsort(packing.groups, kind="stable")
+    chunks = np.lexsort((_draw_keys(len(slots), seed), packing.groups))
+    order = np.empty_like(slots)
+    order[slots] = chunks
+    return packing._replace(starts=packing.starts[order], sizes=packing.sizes[order])
 
 
 class ShuffledText:

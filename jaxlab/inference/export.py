@@ -14,6 +14,7 @@ from jaxlab.data import hub
 from jaxlab.data.tokenizer import Tokenizer, load_tokenizer, to_hf_tokenizer
 from jaxlab.errors import UserError
 from jaxlab.inference.export_options import Export
+from jaxlab.inference.model_card import format_card
 from jaxlab.inference.rounding import describe_rounding
 from jaxlab.models.gpt_sizes import ADJUSTABLE_FIELDS
 from jaxlab.models.hf import base_files, peft_export
@@ -27,7 +28,7 @@ from jaxlab.system.logs import Sink
 from jaxlab.training import saved_run
 from jaxlab.training.inputs.overrides import list_overridden
 from jaxlab.training.restore import RestoredWeights
-from jaxlab.training.trained import load_trainable, restore_run
+from jaxlab.training.trained import restore_run
 
 
 def load_exportable_run(folder: str | Path, code: str | None) -> config.Run | RLRun:
@@ -54,7 +55,7 @@ def load_exportable_run(folder: str | Path, code: str | None) -> config.Run | RL
 
 
 def export_language_model(options: Export, run: config.Run, warn: Sink) -> None:
-    """Writes the weights or the adapter, the tokenizer and the base model's files.
+    """Writes the weights or the adapter, the tokenizer, a card and the base's files.
 
     Args:
         options: what to export, and where; its `step` is a number or None.
@@ -84,10 +85,11 @@ def export_language_model(options: Export, run: config.Run, warn: Sink) -> None:
     generation["eos_token_id"] = base.stop_ids
 
     with hf_export.atomic_folder(options.folder) as target:
-        if options.adapter:
-            origin = _write_adapter(target, options, base, tokenizer, warn)
-        else:
-            origin = _write_model(target, options, base, tokenizer, warn)
+        write = _write_adapter if options.adapter else _write_model
+        step, origin = write(target, options, base, tokenizer, warn)
+        folder = saved_run.to_folder(options.run)
+        card = format_card(folder, run, step, base, options.adapter)
+        (target / "README.md").write_text(card, encoding="utf-8")
         hf_export.write_tokenizer(target, tokenizer, generation)
         tokenizer_folder = _fetch_tokenizer(run.data.tokenizer, base)
         sources = [x for x in (tokenizer_folder, origin) if x is not None]
@@ -147,9 +149,12 @@ def _check_same_settings(
 
 def _write_adapter(
     target: Path, options: Export, base: BaseModel, tokenizer: Tokenizer, warn: Sink
-) -> AnyPath | None:
-    """Writes peft's two files; returns the result of `_fetch_origin`."""
-    run, tuned = load_trainable(options.run, options.code, options.base, options.step)
+) -> tuple[int, AnyPath | None]:
+    """Writes peft's two files; returns their step and the result of `_fetch_origin`."""
+    run, restored = restore_run(
+        options.run, options.code, options.step, base=options.base, frozen=False
+    )
+    tuned = restored.list_trainable()
     model = cast(config.GPT, config.resolve_model(run.model, tokenizer.vocab_size))
     tensors, adapter_config = peft_export.convert_adapters(model, tuned, base)
     if not base.spec:
@@ -159,13 +164,13 @@ def _write_adapter(
     peft_export.write_adapter(target, tensors, adapter_config)
     if message := peft_export.find_vllm_obstacle(adapter_config):
         warn(message)
-    return _fetch_origin(base, run, warn, with_weights=False)
+    return restored.step, _fetch_origin(base, run, warn, with_weights=False)
 
 
 def _write_model(
     target: Path, options: Export, base: BaseModel, tokenizer: Tokenizer, warn: Sink
-) -> AnyPath | None:
-    """Writes the weights and config.json; returns the result of `_fetch_origin`."""
+) -> tuple[int, AnyPath | None]:
+    """Writes the weights and config.json; the result is like `_write_adapter`'s."""
     run, restored = restore_run(
         options.run, options.code, options.step, base=options.base, sharded=True
     )
@@ -191,7 +196,7 @@ def _write_model(
         )
     if options.dtype == "bfloat16":
         warn(_describe_rounding(restored, params, base))
-    return origin
+    return restored.step, origin
 
 
 def _describe_rounding(restored: RestoredWeights, params: Any, base: BaseModel) -> str:

@@ -12,7 +12,7 @@ class Export:
     """Exports a trained run as a folder that transformers, vLLM and llama.cpp can load.
 
     It holds the weights, the tokenizer, its chat template and the generation config,
-    and the base model's processor files and vision encoder.
+    a model card, and the base model's processor files and vision encoder.
     Of an RL run, it holds the latest policy, its image processor and its prompt.
     """
 

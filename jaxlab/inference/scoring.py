@@ -26,7 +26,7 @@ from jaxlab import config_json, data
 from jaxlab.errors import UserError
 from jaxlab.system.files import write_text
 from jaxlab.training.inputs import load_tokens
-from jaxlab.training.inputs.held_out import select_held_out
+from jaxlab.training.inputs.held_out import check_scorable, select_held_out
 from jaxlab.training.inputs.provenance import read_provenance
 
 Predict = Callable[[np.ndarray], np.ndarray]
@@ -83,6 +83,7 @@ def rescore_run(
         run["data"].setdefault("order_version", 1)
     options = config_json.from_json(run["data"])
     tokens = load_tokens(options, options.corpus)
+    check_scorable(tokens)
     fraction = run["evaluate"].get("holdout_fraction", 0.0)
     tokens = select_held_out(tokens, fraction, holdout)
     limit = _count_sequences(folder, run) or None

@@ -27,6 +27,7 @@ import optax
 from jaxtyping import Array, Bool, Float, Int
 
 from jaxlab.core.model import Layers, Routing
+from jaxlab.data.prefixes import PrefixTree
 from jaxlab.models import initializers, kernels, kv_cache
 from jaxlab.models.gpt_sizes import GPTSizes
 from jaxlab.models.layers import (
@@ -226,7 +227,7 @@ class GPT(nn.Module):
         self,
         tokens_bt: Int[Array, "b t"],
         *,
-        segments_bt: Int[Array, "b t"] | None = None,
+        segments_bt: Int[Array, "b t"] | PrefixTree | None = None,
         positions_bt: Int[Array, "b t"] | None = None,
         cache: kv_cache.Caches | None = None,
         features: bool = False,
@@ -239,7 +240,7 @@ class GPT(nn.Module):
 
         Args:
             tokens_bt: token ids.
-            segments_bt: segment ids; attention does not cross segments.
+            segments_bt: segment ids, which attention does not cross, or a prefix tree.
             positions_bt: positions, consecutive in each sequence; default 0, 1, ...
             cache: KV cache, which is updated at the slots `positions_bt`.
             features: return the final hidden states instead of logits.
@@ -274,7 +275,7 @@ class GPT(nn.Module):
             x_btd = constrain(embeddings_btd.astype(dtype), "batch", None, None)
 
         if positions_bt is None:
-            positions_bt = jnp.arange(t)[None]
+            positions_bt = _find_positions(segments_bt, t)
         rope_positions = positions_bt if places_bte is None else places_bte
         rope = rope_tables_by_kind(c, rope_positions)
         positions_bt = jnp.broadcast_to(positions_bt, (b, t))
@@ -335,6 +336,13 @@ class GPT(nn.Module):
         return x_btd, cache
 
 
+def _find_positions(segments_bt: Any, length: int) -> Array:
+    """Returns the positions for RoPE, which is relative, so segments need no reset."""
+    if isinstance(segments_bt, PrefixTree):
+        return jnp.asarray(segments_bt.positions)
+    return jnp.arange(length)[None]
+
+
 def apply_with_routing(
     module: GPT, variables: Mapping[str, Any], tokens_bt: Array, **options: Any
 ) -> tuple[Any, Routing]:
@@ -365,7 +373,7 @@ def pipeline_layers(model: GPTSizes) -> Layers:
     """Splits a `scan` model into the functions that pipeline parallelism needs."""
 
     def layer(
-        params: optax.Params, x_btd: Array, segments_bt: Array | None, index: Array
+        params: optax.Params, x_btd: Array, segments_bt: Any, index: Array
     ) -> Array:
         return _apply_block(model, params, x_btd, segments_bt, index)[0]
 
@@ -387,7 +395,7 @@ def routed_pipeline_layers(model: GPTSizes) -> Layers:
         return x_btd, Routing(zeros_bln, zeros_bln)
 
     def layer(
-        params: optax.Params, inputs: Any, segments_bt: Array | None, index: Array
+        params: optax.Params, inputs: Any, segments_bt: Any, index: Array
     ) -> tuple[Array, Routing]:
         x_btd, routing = inputs
         outputs, written = _apply_block(
@@ -413,13 +421,12 @@ def _apply_block(
     model: GPTSizes,
     params: optax.Params,
     x_btd: Array,
-    segments_bt: Array | None,
+    segments_bt: Any,
     index: Array,
     **options: Any,
 ) -> Any:
     """Applies one layer of a `scan` model; `options` are those of Flax's `apply`."""
-    positions_1t = jnp.arange(x_btd.shape[1])[None]
-    tables = rope_tables_by_kind(model, positions_1t)
+    tables = rope_tables_by_kind(model, _find_positions(segments_bt, x_btd.shape[1]))
     rope = _rope_by_layer(tables, model.kinds())(index)
     args = x_btd, None, rope, None, None, segments_bt, index
     return _block_class(model)(model).apply({"params": params}, *args, **options)

@@ -24,6 +24,7 @@ from jax.ad_checkpoint import checkpoint_name
 from jaxtyping import Array, Bool, Float, Int
 
 from jaxlab._compat import get_target_device
+from jaxlab.data.prefixes import PrefixTree
 from jaxlab.models import splash
 from jaxlab.models.sharded_attention import map_over_devices, shards_evenly
 from jaxlab.parallel.mesh import constrain, get_target_platform
@@ -142,15 +143,18 @@ _rotate.defvjp(lambda x, cos, sin: (_rotate(x, cos, sin), (cos, sin)), _rotate_b
 def causal_mask(
     positions_bt: Int[Array, "#b t"],
     slots_bs: Int[Array, "#b s"],
-    segments_bt: Int[Array, "#b t"] | None = None,
+    segments_bt: Int[Array, "#b t"] | PrefixTree | None = None,
     window: int | None = None,
 ) -> Bool[Array, "_ t s"]:
     """Returns the causal attention mask, limited to segments and a sliding window."""
     mask_bts = slots_bs[:, None, :] <= positions_bt[:, :, None]
+    if isinstance(segments_bt, PrefixTree):
+        mask_bts &= positions_bt[:, :, None] < segments_bt.stops[:, None, :]
+        positions_bt = slots_bs = segments_bt.positions  # a window spans one row
+    elif segments_bt is not None:
+        mask_bts &= segments_bt[:, :, None] == segments_bt[:, None, :]
     if window is not None:
         mask_bts &= slots_bs[:, None, :] > positions_bt[:, :, None] - window
-    if segments_bt is not None:
-        mask_bts &= segments_bt[:, :, None] == segments_bt[:, None, :]
     return mask_bts
 
 
@@ -161,7 +165,7 @@ def attention(
     mask_bts: Bool[Array, "#b t s"] | None = None,
     plain: bool | None = None,
     *,
-    segments_bt: Int[Array, "b t"] | None = None,
+    segments_bt: Int[Array, "b t"] | PrefixTree | None = None,
     window: int | None = None,
     scale: float | None = None,
     softcap: float | None = None,
@@ -174,7 +178,8 @@ def attention(
         v_bske: values.
         mask_bts: the attention mask; None: causal, with `segments_bt` and `window`.
         plain: use JAX's implementation, not the CPU kernel; None: except on CPU.
-        segments_bt: segment ids; attention does not cross segments.
+        segments_bt: segment ids, which attention does not cross, or a prefix tree.
+            Splash attention cannot take a tree, so the trainer makes none on TPU.
         window: sliding window size, the current token included; None: full attention.
         scale: multiplier of the attention logits; None: 1 / sqrt(e).
         softcap: soft cap (tanh) of the attention logits.
@@ -186,7 +191,10 @@ def attention(
     if plain is None:
         plain = not on_cpu()
     platform = get_target_platform()
-    if plain and causal and platform == "tpu" and splash.is_supported(*qkv[:2]):
+    may_splash = (
+        plain and causal and platform == "tpu" and splash.is_supported(*qkv[:2])
+    )
+    if may_splash and not isinstance(segments_bt, PrefixTree):
         scaled_bthe = (q_bthe.astype(jnp.float32) * factor).astype(q_bthe.dtype)
         return splash.splash_attention(
             scaled_bthe, k_bske, v_bske, segments_bt, window=window, softcap=softcap
@@ -233,7 +241,7 @@ def flash_attention(
     q_bthe: Float[Array, "b t h e"],
     k_btke: Float[Array, "b t k e"],
     v_btke: Float[Array, "b t k e"],
-    segments_bt: Int[Array, "b t"] | None = None,
+    segments_bt: Int[Array, "b t"] | PrefixTree | None = None,
     *,
     window: int | None = None,
     scale: float | None = None,
@@ -264,7 +272,7 @@ def flash_attention(
 
 
 def _try_cudnn(
-    flash: Callable[..., Array], qkv: tuple[Array, ...], segments_bt: Array | None
+    flash: Callable[..., Array], qkv: tuple[Array, ...], segments_bt: Any
 ) -> Array | None:
     """Calls `flash` on the current mesh; returns None if cuDNN cannot run there."""
     shapes = tuple(jax.ShapeDtypeStruct(x.shape, x.dtype) for x in qkv)

@@ -42,7 +42,7 @@ def map_over_devices(
     q_bthe: Array,
     k_btke: Array,
     v_btke: Array,
-    segments_bt: Array | None,
+    segments_bt: Any,
 ) -> Array:
     """Calls `attend` on each device's shard of the arrays; see `shards_evenly`."""
     arrays = q_bthe, k_btke, v_btke, segments_bt

@@ -22,7 +22,7 @@ from jaxlab.storage import AnyPath
 from jaxlab.system.logs import Sink
 
 StepFn = Callable[[State, Batch], tuple[State, dict[str, jax.Array]]]
-EvalFn = Callable[..., tuple[jax.Array, jax.Array]]
+EvalFn = Callable[..., tuple[jax.Array, ...]]
 Restore = Callable[[], tuple[State, int] | None]
 """Returns the latest state in the run folder and its step, or None."""
 WriteScalars = Callable[[int, Mapping[str, float]], object]

@@ -312,7 +312,8 @@ def replica_metrics(values: dict[str, np.ndarray], sent: int) -> dict[str, float
     # NaN stands for a replica without a partner, and infinity for a refused exchange.
     std = values["replica_std"][~np.isnan(values["replica_std"])]
     # A replica whose examples are all padding has no loss.
-    has_tokens = values.get("tokens", np.ones_like(values["loss"])) > 0
+    counts = values.get("tokens", values.get("pairs", np.ones_like(values["loss"])))
+    has_tokens = counts > 0
     losses = values["loss"][has_tokens] if has_tokens.any() else values["loss"]
     return {
         "noloco/replica_std": float(np.sqrt(np.mean(std**2))) if std.size else 0.0,
@@ -322,9 +323,9 @@ def replica_metrics(values: dict[str, np.ndarray], sent: int) -> dict[str, float
     }
 
 
-def evaluation_metrics(sums: list[tuple[Any, Any]]) -> dict[str, float]:
+def evaluation_metrics(sums: list[tuple[Any, ...]]) -> dict[str, float]:
     """Returns the replicas' mean, minimum and maximum loss, from per-batch sums."""
-    local = [to_host(dict(nll=nll, count=count)) for nll, count in sums]
+    local = [to_host(dict(nll=nll, count=count)) for nll, count, *_ in sums]
     nll = np.sum([x["nll"] for x in local], axis=0, dtype=np.float64)
     losses = nll / np.sum([x["count"] for x in local], axis=0, dtype=np.float64)
     return {

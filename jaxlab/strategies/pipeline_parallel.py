@@ -99,7 +99,7 @@ def pipeline_model(
 
         return jax.lax.scan(layer, x_b, indexed)[0], segments_b
 
-    def features(weights: Any, tokens: jax.Array, segments: jax.Array | None = None):
+    def features(weights: Any, tokens: jax.Array, segments: Any = None):
         stack = weights[layers.stack]
         count = len(jax.tree.leaves(stack)[0])
         if count % stages:
@@ -115,7 +115,7 @@ def pipeline_model(
         return layers.after(weights, jax.tree.map(_join_microbatches, y_mb))
 
     def apply(
-        weights: optax.Params, tokens: jax.Array, segments: jax.Array | None = None
+        weights: optax.Params, tokens: jax.Array, segments: Any = None
     ) -> jax.Array:
         return logits(*features(weights, tokens, segments))
 

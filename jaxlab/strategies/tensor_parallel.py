@@ -15,7 +15,7 @@ import optax
 from jax.sharding import Mesh, PartitionSpec
 
 from jaxlab.core import lora
-from jaxlab.core.model import Apply, Model
+from jaxlab.core.model import DPO_BETA, Apply, Model
 from jaxlab.core.param_types import merge_params
 from jaxlab.core.step import Gradient, mean_gradient
 from jaxlab.errors import ConfigError
@@ -53,6 +53,7 @@ def build_manual_gradient(
     tuning: lora.TuningPlan | None = None,
     frozen: chex.ArrayTree | None = None,
     balance_loss: float | None = None,
+    dpo_beta: float = DPO_BETA,
 ) -> ManualGradient:
     """Builds `mean_gradient` with manual collectives.
 
@@ -70,6 +71,7 @@ def build_manual_gradient(
         tuning: the roles of the weights; None: all are trained.
         frozen: shapes of the weights that `tuning` freezes, if any.
         balance_loss: see `mean_gradient`; `model` is then a `Model.routed`.
+        dpo_beta: see `mean_gradient`.
 
     Raises:
         ConfigError: the model does not support manual collectives.
@@ -88,9 +90,7 @@ def build_manual_gradient(
     specs = collectives.param_specs(names)
     frozen_specs = collectives.param_specs(frozen_names)
 
-    def forward(
-        params: Any, tokens_bt: jax.Array, segments_bt: jax.Array | None
-    ) -> jax.Array:
+    def forward(params: Any, tokens_bt: jax.Array, segments_bt: Any) -> jax.Array:
         params = lora.add_token_rows_to_shards(params, model.logical_axes)
         return apply(params, tokens_bt, segments_bt)
 
@@ -109,7 +109,7 @@ def build_manual_gradient(
         variables: dict[str, optax.Params],
         tokens_bt: jax.Array,
         *,
-        segments_bt: jax.Array | None,
+        segments_bt: Any,
     ) -> jax.Array:
         return overlapped(variables["params"], tokens_bt, segments_bt)
 
@@ -120,6 +120,7 @@ def build_manual_gradient(
         row_axes=collectives.get_batch_axes(replicas_apart),
         with_counts=with_counts,
         balance_loss=balance_loss,
+        dpo_beta=dpo_beta,
     )
     results = (specs, *[PartitionSpec()] * (2 if with_counts else 1))
     sharded = collectives.shard_map_over_mesh(

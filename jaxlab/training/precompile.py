@@ -21,7 +21,7 @@ import jax
 
 from jaxlab import config
 from jaxlab.core.state import State
-from jaxlab.data import Batch
+from jaxlab.data import Batch, PairTargets, PrefixTree
 from jaxlab.errors import ConfigError
 from jaxlab.health.worker import Monitor
 from jaxlab.parallel.host_batch import batch_sharding
@@ -137,6 +137,11 @@ def make_compilers(
             is_leaf=lambda x: type(x) is tuple,
         )
 
+    held_out = batch(1)
+    if isinstance(tree := held_out.segments_abt, PrefixTree):
+        if not isinstance(held_out.targets_abt, PairTargets):  # see `open_held_out`
+            held_out = held_out._replace(segments_abt=tree.stops)
+
     def step() -> None:
         with jax.set_mesh(program.mesh):
             program.step.lower(program.abstract, batch(run.grad_accum_steps)).compile()
@@ -146,8 +151,8 @@ def make_compilers(
         params = state.params if state.ema is None else state.ema
         with jax.set_mesh(program.mesh):
             if program.evaluate_each is None:
-                program.evaluate.lower(program.weights(state), batch(1)).compile()
+                program.evaluate.lower(program.weights(state), held_out).compile()
             else:
-                program.evaluate_each.lower(params, batch(1), state.frozen).compile()
+                program.evaluate_each.lower(params, held_out, state.frozen).compile()
 
     return [step, evaluate]

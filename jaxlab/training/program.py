@@ -63,7 +63,7 @@ class Program(NamedTuple):
     """Creates a state from weights, which it donates if some are frozen."""
     step: StepFn
     """The jitted `train_step`, which donates the state."""
-    evaluate: Callable[[chex.ArrayTree, Batch], tuple[jax.Array, jax.Array]]
+    evaluate: Callable[[chex.ArrayTree, Batch], tuple[jax.Array, ...]]
     """The jitted `eval_step`."""
     weights: Callable[[State], chex.ArrayTree]
     """Returns the weights, or their EMA, averaged over the replicas."""
@@ -134,8 +134,10 @@ def assemble_program(plan: StatePlan, best: str = "off") -> Program:
     parallel = run.parallel.resolve(model, mesh, run.seq_len, has_frozen, best)
     repeatable = deterministic_options(mesh) if run.deterministic else {}
     step, overlap_report = _build_step(plan, parallel, repeatable)
-    tokens = _micro_batch_tokens(run, mesh)
-    evaluate = partial(eval_step, apply=VariablesApply(model), tokens=tokens)
+    tokens = micro_batch_tokens(run, mesh)
+    evaluate = partial(
+        eval_step, apply=VariablesApply(model), tokens=tokens, dpo_beta=run.dpo_beta
+    )
     merge = strategy.make_merge(plan.replica_shardings.params)
 
     def from_params(weights: chex.ArrayTree) -> State:
@@ -193,6 +195,7 @@ def _build_step(
         tuning=plan.tuning,
         frozen=plan.replica_shapes.frozen,
         balance_loss=_choose_balance_loss(plan),
+        dpo_beta=run.dpo_beta,
     )
     if manual and manual.gradient:
         gradient = manual.gradient
@@ -233,7 +236,7 @@ def _choose_balance_loss(plan: StatePlan) -> float | None:
 
 def _build_gradient(plan: StatePlan, with_counts: bool) -> Gradient:
     """Returns the gradient function whose collectives the compiler inserts."""
-    tokens = _micro_batch_tokens(plan.run, plan.mesh)
+    tokens = micro_batch_tokens(plan.run, plan.mesh)
 
     def gradient(
         params: chex.ArrayTree,
@@ -250,6 +253,7 @@ def _build_gradient(plan: StatePlan, with_counts: bool) -> Gradient:
             z_loss=plan.run.z_loss,
             with_counts=with_counts,
             balance_loss=_choose_balance_loss(plan),
+            dpo_beta=plan.run.dpo_beta,
         )
 
     return gradient
@@ -288,7 +292,7 @@ def build_valid_program(run: config.Run, vocab: int, mesh: Mesh) -> Program:
     return program
 
 
-def _micro_batch_tokens(run: config.Run, mesh: Mesh) -> int | None:
+def micro_batch_tokens(run: config.Run, mesh: Mesh) -> int | None:
     """Returns the size to split micro-batches to; None: they stay as configured."""
     # In a user's own model, the sequences of a batch may interact.
     splits = isinstance(run.model, config.GPT) and mesh.size == 1

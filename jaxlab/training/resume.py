@@ -123,10 +123,11 @@ def pin_release(run: config.Run) -> config.Run:
     every = run.evaluate.every
     if every is None and releases.is_before(release, "0.10"):
         every = stored["evaluate"]["every"]
+    share = run.data.share_prefixes and stored["data"].get("share_prefixes", False)
     run = dataclasses.replace(
         run,
         data=dataclasses.replace(
-            run.data, release=release, order_version=order_version
+            run.data, release=release, order_version=order_version, share_prefixes=share
         ),
         evaluate=dataclasses.replace(run.evaluate, version=version, every=every),
     )

@@ -27,6 +27,7 @@ from jaxlab.system.device_specs import is_before_ampere
 from jaxlab.system.flatten import flatten_config
 from jaxlab.system.package import hash_shipped_configs, installed_versions
 from jaxlab.training import metrics
+from jaxlab.training.inputs import rows
 from jaxlab.training.program import Program
 
 OVERLAP_FILE = "overlap.txt"
@@ -41,6 +42,11 @@ OVERVIEW_TAGS = {
 
 It sorts its cards and the metrics of HParams by tag, and these precede the monitor's.
 """
+COUNT_TAGS = {
+    "tokens": ("train/loss_tokens", "train/token_accuracy"),
+    "pairs": ("train/pairs", "train/accuracy"),
+}
+"""The tags of the number and the accuracy of what a step's loss is the mean of."""
 FIRST_HPARAMS = {
     "batch": "0_batch_size",
     "optimizer.lr": "0_learning_rate",
@@ -58,7 +64,7 @@ def format_banner(
     per_step = run.batch_size * run.seq_len
     dtype = compute_dtype(run.model)
     if run.epochs is None:
-        sequences = data.count_sequences(tokens, run.seq_len, run.data.overlong)
+        sequences = rows.count_sequences(run, tokens)
         epochs = run.steps * run.batch_size / sequences
         duration = f"{run.steps} steps are {epochs:.2f} epochs"
     else:
@@ -91,12 +97,13 @@ def format_banner(
         f"data      {run.data.corpus}: {len(tokens.train):,} tokens to train on, "
         f"{len(tokens.eval):,} held out, vocabulary {tokens.tokenizer.vocab_size}"
     )
-    for line in data.describe_corpus(tokens, run.seq_len, run.data.overlong):
+    share = rows.shares_prefixes(run, tokens)
+    for line in data.describe_corpus(tokens, run.seq_len, run.data.overlong, share):
         yield f"{'':10}{line}"
     shape = f"{run.batch_size} x {run.seq_len}"
     yield f"step      {shape} = {per_step:,} tokens; {duration}"
     yield from _format_short_schedule(run)
-    yield from format_trainable(program)
+    yield from format_trainable(program, rows.has_pairs(tokens))
     source = "weights of " + run.init.path if run.init.path else "random weights"
     if run.init.revision:
         source += f" at {run.init.revision[:12]}"
@@ -185,7 +192,7 @@ def count_weights(program: Program) -> int:
     return parameter_count(program.weight_shapes)
 
 
-def format_trainable(program: Program) -> Iterator[str]:
+def format_trainable(program: Program, has_pairs: bool = False) -> Iterator[str]:
     """Yields the trainable weight count and the state's memory, if any are frozen."""
     run = program.run
     state = program.abstract
@@ -208,7 +215,7 @@ def format_trainable(program: Program) -> Iterator[str]:
     )
     optimizer = get_inner(run.optimizer)
     lr = optimizer.lr if implements(optimizer, HasLearningRate) else None
-    if adapted and lr and lr < 1e-4:
+    if adapted and lr and lr < 1e-4 and not has_pairs:
         yield (
             f"{'':10}learning rate {lr:g}: adapters learn best at about "
             "ten times that of full fine-tuning"
@@ -233,7 +240,7 @@ def make_epoch_metric(
     run: config.Run, tokens: Tokens, offset: int
 ) -> Callable[[int], dict[str, float]]:
     """Returns a function from a step to the epochs done; see `resume.stream_offset`."""
-    sequences = data.count_sequences(tokens, run.seq_len, run.data.overlong)
+    sequences = rows.count_sequences(run, tokens)
     limit = run.epochs or math.inf  # the last batch is masked beyond it
     return lambda step: {
         "train/epoch": min((offset + step * run.batch_size) / sequences, limit)
@@ -297,7 +304,7 @@ def write_run_files(
     writer.hparams(
         settings | {"0_parameters": count_weights(program)}, trial_id=run.out
     )
-    writer.layout(_make_layout(program))
+    writer.layout(_make_layout(program, rows.has_pairs(tokens)))
     writer.copy_tags(OVERVIEW_TAGS)
     report = program.overlap_report and program.overlap_report()
     if report is not None:
@@ -321,7 +328,7 @@ def write_config(run: Any, out: storage.AnyPath) -> None:
     storage.write_text(out / "config.json", text + "\n")
 
 
-def _make_layout(program: Program) -> dict[str, dict[str, str]]:
+def _make_layout(program: Program, has_pairs: bool) -> dict[str, dict[str, str]]:
     """Returns the charts of TensorBoard's Custom Scalars page, the losses first."""
     first = {
         "Training and held-out loss (nats per token)": "(train|eval)/(quick_)?loss$"
@@ -350,6 +357,12 @@ def _make_layout(program: Program) -> dict[str, dict[str, str]]:
             ),
         },
     }
+    if has_pairs:
+        layout["Data"] = {
+            "Pairs in the right order": "(train|eval)/accuracy",
+            "Mean margin": "(train|eval)/margin",
+            "Epoch": "train/epoch",
+        }
     if program.model.routed is not None:
         layout["Optimization"]["Load of the busiest expert"] = "train/expert_load"
     if program.outer:
@@ -394,12 +407,14 @@ def step_scalars(values: Mapping[str, np.ndarray]) -> dict[str, float]:
     """Reduces a step's per-replica metrics: means, and the total of skipped steps."""
     means = ("loss", "grad_norm", "param_norm")
     scalars = {f"train/{name}": float(values[name].mean()) for name in means}
-    if "tokens" in values and "correct" in values:  # a user's step may lack them
-        count = float(values["tokens"].sum())
+    unit = "pairs" if "pairs" in values else "tokens"
+    if unit in values and "correct" in values:  # a user's step may lack them
+        count = float(values[unit].sum())
         # A replica counts by its tokens in the loss, of which it may have none.
-        weights = values["tokens"].astype(np.float64) / max(count, 1)
-        for name in {"loss", "expert_load"} & values.keys():
+        weights = values[unit].astype(np.float64) / max(count, 1)
+        for name in {"loss", "expert_load", "margin"} & values.keys():
             scalars[f"train/{name}"] = float(np.sum(weights * values[name]))
-        scalars["train/loss_tokens"] = count
-        scalars["train/token_accuracy"] = float(values["correct"].sum()) / max(count, 1)
+        count_tag, accuracy_tag = COUNT_TAGS[unit]
+        scalars[count_tag] = count
+        scalars[accuracy_tag] = float(values["correct"].sum()) / max(count, 1)
     return scalars | {"train/skipped": int(values["skipped"].sum())}

@@ -18,6 +18,7 @@ from jaxlab.storage import AnyPath, as_path, is_url
 from jaxlab.system import logs
 from jaxlab.training import saved_run
 from jaxlab.training.inputs import load_tokens
+from jaxlab.training.inputs.held_out import check_scorable
 from jaxlab.training.restore import RestoredWeights, restore_weights
 
 logger = logs.get_logger(__name__)
@@ -154,6 +155,7 @@ def score_held_out(
 ) -> tuple[float, int, int]:
     """Computes `held_out_loss` on tokens that are already loaded."""
     run = trained.run
+    check_scorable(tokens)
     model = build_model(trained.model, trained.tokenizer.vocab_size)
     held_out = data.eval_batches(
         tokens.eval,

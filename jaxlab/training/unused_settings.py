@@ -7,7 +7,7 @@ from jaxlab import config
 from jaxlab.optimizers import get_inner, is_muon
 
 
-def find_unused_settings(run: config.Run) -> Iterator[str]:
+def find_unused_settings(run: config.Run, has_pairs: bool = False) -> Iterator[str]:
     """Yields a message for each; the run's model must not be resolved yet."""
     model = run.model
     optimizer = get_inner(run.optimizer)
@@ -16,6 +16,8 @@ def find_unused_settings(run: config.Run) -> Iterator[str]:
         yield from _report(run, "", "model_overrides", "--init.path and a GPT")
     if not (is_gpt and model.experts):
         yield from _report(run, "", "balance_loss", "--model.experts")
+    if not has_pairs:
+        yield from _report(run, "", "dpo_beta", "preference pairs in --data.corpus")
     if is_gpt:
         yield from _find_unused_model_settings(model)
     if isinstance(optimizer, config.AdamW | config.Optax):

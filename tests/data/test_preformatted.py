@@ -1,11 +1,6 @@
 """A row that has the chat template trains on the tokens of the same row without it."""
 
-import json
-
 import numpy as np
-import pyarrow
-import pyarrow.csv
-import pyarrow.parquet
 import pytest
 
 from jaxlab import data
@@ -129,40 +124,3 @@ def test_cache_with_rows_that_were_wrapped_again_is_renewed(tmp_path, monkeypatc
     np.testing.assert_array_equal(
         *(x.flags("eval")[:size] for x in (renewed, expected))
     )
-
-
-ASK = {"role": "user", "content": "Hello"}
-REPLY = {"role": "assistant", "content": "Ahoy"}
-
-
-@pytest.mark.parametrize(
-    "row, option",
-    [
-        ({"prompt": "Hello", "chosen": "Ahoy", "rejected": "No"}, "response=chosen"),
-        ({"Chosen": [ASK, REPLY], "Rejected": [ASK, REPLY]}, "messages=Chosen"),
-        (
-            {"conversations": [ASK], "chosen": REPLY, "rejected": REPLY},
-            "response=chosen",
-        ),
-        ({"chosen": "Human: Hello Assistant: Ahoy", "rejected": "No"}, "chosen"),
-    ],
-)
-def test_preference_pairs_are_named_with_a_remedy_that_works(tmp_path, row, option):
-    render = chat.Renderer(make_tokenizer(tmp_path / "model", STYLES["chatml"]))
-    write_rows(tmp_path / "a.jsonl", [row])
-    pyarrow.parquet.write_table(
-        pyarrow.Table.from_pylist([row]), tmp_path / "a.parquet"
-    )
-    cells = {k: v if isinstance(v, str) else json.dumps(v) for k, v in row.items()}
-    pyarrow.csv.write_csv(pyarrow.Table.from_pylist([cells]), tmp_path / "a.csv")
-    remedy = {"columns": [option]} if "=" in option else {"text_field": option}
-    for file in tmp_path.glob("a.*"):
-        with pytest.raises(UserError, match=f"^.*preference pairs.* {option} .*$"):
-            read_corpus(file, render=render)
-        [(_, text)] = read_corpus(file, render=render, **remedy)
-        assert text.count("Hello") == text.count("Ahoy") == 1
-
-
-def test_preference_data_with_a_finished_conversation_trains_on_that(read):
-    row = {"messages": [ASK, REPLY], "chosen": [ASK, REPLY], "rejected": [ASK, ASK]}
-    assert read(row)[1].count("unused column") == 2

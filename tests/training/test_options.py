@@ -22,7 +22,7 @@ from jaxlab.errors import UserError
 from jaxlab.system import logs
 from jaxlab.train import train
 from jaxlab.training import restore, run_info
-from jaxlab.training.fit.footprint import abstract_batch, has_segments
+from jaxlab.training.fit.footprint import abstract_batch
 from jaxlab.training.inputs import provenance
 from jaxlab.training.loop import setup
 from jaxlab.training.loop.input_pipeline import open_input_pipelines
@@ -126,7 +126,7 @@ def read_step(job, mode):
     init = run.init if getattr(run.model, "experts", 0) else config.Init()
     key = repr(dataclasses.replace(run, out="", init=init, model_overrides=()))
     if key not in _lowered:
-        batch = abstract_batch(job.program, has_segments(job.program, job.tokens))
+        batch = abstract_batch(job.program, job.tokens)
         _lowered[key] = job.program.step.lower(job.program.abstract, batch).as_text()
     return _lowered[key]
 

@@ -52,14 +52,14 @@ COLUMNS = {
 _MESSAGE_FIELDS = ("role", "content")
 _KEEP_COLUMNS = ("label", "kto_tag", "weight")
 """Columns in which false or 0 marks a response that must not be imitated."""
-_PREFERENCE_COLUMNS = (
+PREFERENCE_COLUMNS = (
     ("chosen", "rejected"),
     ("chosen_response", "rejected_response"),
     ("preferred_output", "non_preferred_output"),
 )
 """The better and the worse response of preference data, as for DPO."""
 KNOWN_COLUMNS = (
-    *itertools.chain(*COLUMNS.values(), *_PREFERENCE_COLUMNS),
+    *itertools.chain(*COLUMNS.values(), *PREFERENCE_COLUMNS),
     *_KEEP_COLUMNS,
     "chat_template_kwargs",
 )
@@ -77,7 +77,7 @@ _TEXT_AFTER_LIST = re.compile(r"\}\s*\]\s*[^\s,})]")
 
 def parse_columns(columns: Iterable[str]) -> dict[str, str]:
     """Parses a column mapping such as `("prompt=Frage", "response=Antwort")`."""
-    parts = [*COLUMNS, *_MESSAGE_FIELDS]
+    parts = [*COLUMNS, *_MESSAGE_FIELDS, "chosen", "rejected"]
     aliases = {name: part for part, names in COLUMNS.items() for name in names}
     mapping: dict[str, str] = {}
     for entry in columns:
@@ -90,16 +90,12 @@ def parse_columns(columns: Iterable[str]) -> dict[str, str]:
                 + ("" if part else suggest_name(name, parts))
             )
         mapping[part] = column
+    if ("chosen" in mapping) != ("rejected" in mapping):
+        raise ConfigError(
+            "--data.columns (`jaxlab data`: --columns) must name both chosen and"
+            " rejected, or neither"
+        )
     return mapping
-
-
-def find_preference_pair(row: Mapping[str, Any]) -> tuple[str, str] | None:
-    """Returns a record's columns of a chosen and a rejected response, if any."""
-    names = {fold_name(name): name for name in row}
-    for chosen, rejected in _PREFERENCE_COLUMNS:
-        if chosen in names and rejected in names and not is_blank(row[names[chosen]]):
-            return names[chosen], names[rejected]
-    return None
 
 
 class _Row:
@@ -253,7 +249,7 @@ def _take_pair(
         return None
     prompt = row.take("prompt", pair[0])
     response = row.take("response", pair[1])
-    if (turns := _as_turns(prompt)) is not None:
+    if (turns := as_turns(prompt)) is not None:
         context = normalize_messages(turns, notes, columns)
         return Messages(_append_response(context, response, columns, notes))
     texts = [None if is_blank(prompt) else prompt]
@@ -270,7 +266,7 @@ def _take_pair(
     return messages
 
 
-def _as_turns(value: Any) -> Any:
+def as_turns(value: Any) -> Any:
     """Returns a prompt's or response's messages, or None if it is plain content."""
     if isinstance(value, str) and not any(x in value.lower() for x in ROLE_FIELDS):
         return None
@@ -292,7 +288,7 @@ def _append_response(
     prompt: list[dict], response: Any, columns: Mapping[str, str], notes: list[str]
 ) -> list[dict]:
     """Joins a prompt and its response, and excludes the prompt from the loss."""
-    turns = _as_turns(response)
+    turns = as_turns(response)
     if turns is None:
         turns = [
             {"role": "assistant", "content": "" if is_blank(response) else response}

@@ -69,6 +69,8 @@ class Messages(list[dict[str, Any]]):
     """Further template variables, such as `enable_thinking`."""
     separator: str | None = None
     """Joins prompt and response without a chat template; None: one is required."""
+    is_text: bool = False
+    """Whether they are joined so even if there is a template, as TRL joins a pair."""
 
 
 def is_blank(value: object) -> bool:

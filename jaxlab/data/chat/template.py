@@ -30,6 +30,8 @@ class Conversation(ChatText):
     ordinary text, between BOS and EOS."""
     hashes: tuple[int, int] = (0, 0)
     """`splits.hash_messages` of the record that it comes from."""
+    rejected: Conversation | None = None
+    """The other conversation, if this is the chosen one of a preference pair."""
 
 
 def get_chat_template(tokenizer: object) -> str | list[dict[str, str]] | None:

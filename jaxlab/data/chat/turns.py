@@ -84,6 +84,12 @@ class Renderer:
         """
         if (document := self._join_preformatted(messages, notes)) is not None:
             return [document] if document.answers else []
+        if messages.is_text:
+            notes.append(
+                "converted: a pair of texts gets no chat template, as in TRL, unless"
+                " --data.columns names its prompt"
+            )
+            return join_pair(messages, notes) or []
         turns = _place_system(messages, self._dialect, notes)
         notes += [
             f'unknown role: the chat template does not know "{turn["role"]}"'

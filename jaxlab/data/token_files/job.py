@@ -35,6 +35,7 @@ from jaxlab.data.documents import (
     ReadOptions,
     has_loss_mask,
     hash_content,
+    is_pair,
     read_file,
 )
 from jaxlab.data.id_columns import TokenIds
@@ -49,7 +50,7 @@ from jaxlab.errors import UserError
 from jaxlab.system.files import absolute_path
 
 _PART_BYTES = 2**25  # of source files; it determines the content hash, not the tokens
-_WORK_FORMAT = 4  # of the intermediate results
+_WORK_FORMAT = 5  # of the intermediate results
 _TRAINED_SPLITS = (None, "train")
 _UNUSED_SPLITS = ("test", "reserved")
 _LARGE_TEXT_CHARACTERS = 2**21  # BPE takes a second, and likely fills its vocabulary
@@ -193,6 +194,11 @@ def _run_passes(
     # A corpus without training files serves only for evaluation.
     if not totals["train" if job.has_files(*_TRAINED_SPLITS) else "eval"]:
         raise corpora.empty_error(corpus, report)
+    if 0 < totals["pairs"] < totals["train"] + totals["eval"]:
+        raise UserError(
+            f"{corpus} and its validation data have both preference pairs and other"
+            " rows, which need another loss: name the files of one kind"
+        )
 
     rule = _choose_rule(job, scans)
     split_method = "position" if rule.cutoff is None else "document"
@@ -328,6 +334,7 @@ def _scan_part(job: _Job, number: int) -> dict[str, Any]:
                 counts[file.split or "train"] += 1
                 counts["characters"] += len(document.text)
                 counts["conversations"] += is_used and has_loss_mask(document.text)
+                counts["pairs"] += is_used and is_pair(document.text)
                 counts["tokenized"] += is_used and isinstance(document.text, TokenIds)
                 if file.split in _TRAINED_SPLITS:
                     sample.add(_hash_document(job, document))

@@ -50,14 +50,14 @@ def read_next_file(spool: Iterator[bytes]) -> Iterator[Document]:
 def _to_json(text: str) -> Any:
     if isinstance(text, Conversation):
         fields = {"answers": text.answers, "plain": text.plain, "hashes": text.hashes}
-        return {"text": text, **fields}
+        return {"text": text, "rejected": _to_json(text.rejected or ""), **fields}
     if isinstance(text, TokenIds):
         mask = [] if text.in_loss is None else text.in_loss.tolist()
         return {"ids": text.ids.tolist(), "in_loss": mask}
     return text
 
 
-def _from_json(value: Any) -> str:
+def _from_json(value: Any) -> Any:
     if isinstance(value, str):
         return value
     if "ids" in value:
@@ -67,4 +67,5 @@ def _from_json(value: Any) -> str:
     text.answers = tuple((start, stop) for start, stop in value["answers"])
     text.plain = value["plain"]
     text.hashes = tuple(value["hashes"])
+    text.rejected = _from_json(value["rejected"]) or None
     return text

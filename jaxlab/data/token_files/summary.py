@@ -6,23 +6,30 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from jaxlab.data.packing import Overlong, find_spans, pack
+from jaxlab.data.packing import Overlong, Packing, find_spans, pack
+from jaxlab.data.prefixes import has_pairs, pack_examples
 from jaxlab.data.report import Report, format_example
+from jaxlab.data.sharded_array import TokenArray
 from jaxlab.data.token_files.folder import Tokens
 from jaxlab.errors import UserError
 
 
 def describe_corpus(
-    tokens: Tokens, length: int | None = None, overlong: Overlong = "truncate"
+    tokens: Tokens,
+    length: int | None = None,
+    overlong: Overlong = "truncate",
+    share_prefixes: bool = False,
 ) -> Iterator[str]:
     """Yields summary lines: how the corpus starts, and which data was skipped.
 
     With a sequence `length`, they include how conversations are packed, and what
-    `overlong` (see `train_batches`) removes.
+    `overlong` and `share_prefixes` (see `train_batches`) remove.
     """
     ids = tokens.train[:96]
     ends = np.flatnonzero(ids[1:] == tokens.tokenizer.eos)  # llm.c puts EOS first
     yield f"starts with: {_preview(tokens, ids[: ends[0] + 1] if len(ends) else ids)}"
+    if has_pairs(tokens.flags("train")):
+        yield "preference pairs, for DPO: each has its chosen row first"
     yield from _describe_loss_mask(tokens)
     yield from tokens.meta.get("manifest", ())
     for note, count in tokens.meta.get("special", {}).items():
@@ -41,13 +48,14 @@ def describe_corpus(
         yield from Report(skipped_files=left_out.get("files", [])).lines()
     yield from tokens.meta.get("notes", ())
     if length is not None:
-        yield from _describe_packing(tokens, length, overlong)
+        yield from _describe_packing(tokens, length, overlong, share_prefixes)
     for name, fraction, other in tokens.mix:
         yield (
             f"mixed with {name}: {100 * float(fraction):g}% of the sequences, from"
             f" {len(other.train):,} tokens"
         )
-        yield from (f"  {line}" for line in describe_corpus(other, length, overlong))
+        lines = describe_corpus(other, length, overlong, share_prefixes)
+        yield from (f"  {line}" for line in lines)
 
 
 def first_eval_prompt(tokens: Tokens) -> np.ndarray | None:
@@ -91,12 +99,19 @@ def _describe_loss_mask(tokens: Tokens) -> Iterator[str]:
         yield f"without a response to train on: {count:,} conversations"
 
 
-def _describe_packing(tokens: Tokens, length: int, overlong: Overlong) -> Iterator[str]:
+def _describe_packing(
+    tokens: Tokens, length: int, overlong: Overlong, share: bool
+) -> Iterator[str]:
+    def pack_split(ids: TokenArray, flags: TokenArray, is_training: bool) -> Packing:
+        if has_pairs(flags) or (share and is_training):
+            return pack_examples(ids, flags, length, overlong, share)[1]
+        return pack(flags, length, overlong)
+
     if (flags := tokens.flags("train")) is not None:
-        yield str(pack(flags, length, overlong))
+        yield str(pack_split(tokens.train, flags, is_training=True))
     if (flags := tokens.flags("eval")) is not None and len(flags):
-        packing = pack(flags, length, overlong)
-        if not packing.sequences:
-            yield f"held out: no response fits into {length} tokens, so they are split"
-        elif packing.lost_targets:
+        packing = pack_split(tokens.eval, flags, is_training=False)
+        if packing.dropped_pairs or (packing.sequences and packing.lost_targets):
             yield f"held out: {packing}"
+        elif not packing.sequences:
+            yield f"held out: no response fits into {length} tokens, so they are split"

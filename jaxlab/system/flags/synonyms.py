@@ -10,6 +10,7 @@ SYNONYMS = {
     "adam_b2": "optimizer.b2",
     "adam_beta1": "optimizer.b1",
     "adam_beta2": "optimizer.b2",
+    "beta": "dpo-beta",
     "adam_eps": "optimizer.eps",
     "adam_epsilon": "optimizer.eps",
     "adam_weight_decay": "optimizer.weight-decay",

@@ -9,9 +9,10 @@ import numpy as np
 
 from jaxlab.core.model import document_end
 from jaxlab.core.state import device_bytes
-from jaxlab.data import Batch, Tokens
+from jaxlab.data import Batch, PairTargets, PrefixTree, Tokens
 from jaxlab.errors import is_out_of_memory
 from jaxlab.parallel.host_batch import batch_sharding
+from jaxlab.training.inputs.rows import has_pairs, shares_prefixes
 from jaxlab.training.program import Program
 
 Compile = Callable[[Any, tuple[Any, ...]], jax.stages.Compiled]
@@ -37,27 +38,20 @@ class Footprint(NamedTuple):
         return self.state + self.temporary
 
 
-def has_segments(program: Program, tokens: Tokens) -> bool:
-    """Returns whether the batches of these tokens have segment ids."""
-    corpora = [tokens, *(other.tokens for other in tokens.mix)]
-    return any(document_end(program.run, program.model, x) is not None for x in corpora)
-
-
-def abstract_batch(program: Program, segments: bool = False) -> Batch:
-    """Returns the shapes and shardings of one step's batch.
-
-    It has segment ids if the run isolates documents, or with `segments`.
-    """
+def abstract_batch(program: Program, tokens: Tokens | None = None) -> Batch:
+    """Returns the shapes and shardings of one step's batch; None: of plain text."""
     run = program.run
     shape = run.grad_accum_steps, run.batch_size // run.grad_accum_steps, run.seq_len
     sharding = batch_sharding(program.mesh)
-    tokens, weights = (
-        jax.ShapeDtypeStruct(shape, dtype, sharding=sharding)
-        for dtype in (np.int32, np.float32)
-    )
-    ids = tokens if segments or run.data.isolate_documents else None
-    fields: Any = tokens, tokens, weights, ids
-    return Batch(*fields)
+    ids: Any = jax.ShapeDtypeStruct(shape, np.int32, sharding=sharding)
+    weights: Any = jax.ShapeDtypeStruct(shape, np.float32, sharding=sharding)
+    if tokens is None:
+        return Batch(ids, ids, weights, ids if run.data.isolate_documents else None)
+    segments = None if document_end(run, program.model, tokens) is None else ids
+    if shares_prefixes(run, tokens):
+        segments = PrefixTree(ids, ids)
+    targets = PairTargets(ids, ids, weights) if has_pairs(tokens) else ids
+    return Batch(ids, targets, weights, segments)
 
 
 def compile_here(function: Any, arguments: tuple[Any, ...]) -> jax.stages.Compiled:
@@ -66,13 +60,13 @@ def compile_here(function: Any, arguments: tuple[Any, ...]) -> jax.stages.Compil
 
 
 def measure_step(
-    program: Program, compile_fn: Compile = compile_here, segments: bool = False
+    program: Program, compile_fn: Compile = compile_here, tokens: Tokens | None = None
 ) -> Footprint:
     """Compiles the train step, and returns its footprint; see `abstract_batch`."""
     state = device_bytes(program.abstract)
     island = program.run.island
     gossip = island.count_state_bytes(program.abstract.params) if island else 0
-    batch = abstract_batch(program, segments)
+    batch = abstract_batch(program, tokens)
     try:
         with jax.set_mesh(program.mesh):
             compiled = compile_fn(program.step, (program.abstract, batch))

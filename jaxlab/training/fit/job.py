@@ -16,7 +16,6 @@ from jaxlab.training.fit import search
 from jaxlab.training.fit.footprint import (
     Footprint,
     format_gib,
-    has_segments,
     measure_step,
 )
 from jaxlab.training.inputs import checks
@@ -83,7 +82,7 @@ def _fit(
     """Fits the step to `limit` bytes a device; only warns if none fits."""
 
     def measure(program: Program) -> Footprint:
-        footprint = measure_step(program, segments=has_segments(program, tokens))
+        footprint = measure_step(program, tokens=tokens)
         return footprint._replace(temporary=max(_all_gather(footprint.temporary)))
 
     fit = search.fit_program(run, mesh, min(_all_gather(limit)), build, measure)

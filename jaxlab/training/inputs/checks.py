@@ -15,6 +15,8 @@ def validate(run: Run, mesh: MeshShape) -> None:
     for name in ("z_loss", "balance_loss"):
         if not (getattr(run, name) or 0) >= 0:  # also rejects NaN
             raise ConfigError(f"{name} is {getattr(run, name)}, and must be at least 0")
+    if not 0 < run.dpo_beta < float("inf"):
+        raise ConfigError(f"dpo_beta is {run.dpo_beta}, and must be a positive number")
     if run.checkpoint.keep_last < 1:
         raise ConfigError(
             f"checkpoint.keep_last is {run.checkpoint.keep_last}, and "

@@ -7,8 +7,9 @@ import numpy as np
 
 from jaxlab import config, data
 from jaxlab.data.packing import find_spans
+from jaxlab.data.prefixes import has_pairs
 from jaxlab.data.sharded_array import ShardedArray, TokenArray
-from jaxlab.errors import ConfigError
+from jaxlab.errors import ConfigError, UserError
 
 MIN_ROWS = 20
 """Fewer conversations than this rank checkpoints mostly by chance."""
@@ -66,6 +67,16 @@ def describe_few_rows(run: config.Run, tokens: data.Tokens) -> str | None:
         f"too few held-out {unit} ({count}) decide which checkpoint is the best; "
         "raise --data.eval-fraction, or pass --data.validation"
     )
+
+
+def check_scorable(tokens: data.Tokens) -> None:
+    """Raises `UserError` if the held-out loss needs more than the trained model."""
+    if has_pairs(tokens.flags("eval")):
+        raise UserError(
+            "preference pairs are scored against the base model, which only `jaxlab "
+            "train` does: see eval/accuracy in the run's metrics.jsonl, or evaluate on "
+            "conversations with --corpus"
+        )
 
 
 def select_held_out(

@@ -3,16 +3,19 @@
 import dataclasses
 import math
 from collections.abc import Callable
+from typing import Any
+
+import numpy as np
 
 from jaxlab import config, data, storage
 from jaxlab.core.model import SupportsPretrained, implements
-from jaxlab.data import hub, packing
+from jaxlab.data import hub, packing, prefixes
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.system import logs
 from jaxlab.system.auto import is_auto
 from jaxlab.system.coordination import get_process_position
 from jaxlab.training import resume, saved_run
-from jaxlab.training.inputs import adapters
+from jaxlab.training.inputs import adapters, rows
 from jaxlab.training.inputs.overrides import apply_overrides
 
 logger = logs.get_logger(__name__)
@@ -185,7 +188,7 @@ def resolve_seq_len(run: config.Run, tokens: data.Tokens) -> config.Run:
         UserError: the length loses many responses, and `data.overlong` is "auto".
     """
     corpora = {run.data.corpus: tokens} | {x.name: x.tokens for x in tokens.mix}
-    longest = [_measure_longest_conversation(x) for x in corpora.values()]
+    longest = [_measure_longest_example(run, x) for x in corpora.values()]
     if is_auto(run, "seq_len") and run.init.path is not None:
         if (stored := resume.read_resumed_json(run)) is not None:
             length = stored["length"]
@@ -203,7 +206,14 @@ def _check_lost_tokens(
     run: config.Run, name: str, corpus: data.Tokens, longest: int
 ) -> None:
     flags = corpus.flags("train")
-    lost = 0 if flags is None else packing.measure_lost_fraction(flags, run.seq_len)
+    if rows.has_pairs(corpus):
+        lost = np.mean(_measure_pairs(run, corpus, "train") > run.seq_len)
+        part = "pairs"
+        choices = "drop"
+    else:
+        lost = 0 if flags is None else packing.measure_lost_fraction(flags, run.seq_len)
+        part = "response tokens"
+        choices = "truncate, drop or split"
     if lost <= MAX_LOST_FRACTION:
         return
     length = _round_up(longest)
@@ -214,13 +224,22 @@ def _check_lost_tokens(
     elif context:
         caveat = f" but exceeds the model's context of {context}"
     raise UserError(
-        f"a sequence length of {run.seq_len} loses {lost:.1%} of the response tokens "
-        f"of {name}; pass --seq-len {length}, which fits every conversation{caveat}, "
-        "or --data.overlong truncate, drop or split"
+        f"a sequence length of {run.seq_len} loses {lost:.1%} of the {part} of {name}; "
+        f"pass --seq-len {length}, which fits every conversation{caveat}, "
+        f"or --data.overlong {choices}"
     )
 
 
-def _measure_longest_conversation(tokens: data.Tokens) -> int:
+def _measure_pairs(run: config.Run, tokens: data.Tokens, split: str) -> np.ndarray:
+    """Returns the positions that each preference pair of a split needs."""
+    flags: Any = tokens.flags(split)
+    share = rows.shares_prefixes(run, tokens)
+    return prefixes.index_pairs(getattr(tokens, split), flags, share).positions_n
+
+
+def _measure_longest_example(run: config.Run, tokens: data.Tokens) -> int:
+    if rows.has_pairs(tokens):
+        return max(int(_measure_pairs(run, tokens, x).max()) for x in ("train", "eval"))
     flags = tokens.flags("train"), tokens.flags("eval")
     return max(map(packing.measure_longest_conversation, flags))
 

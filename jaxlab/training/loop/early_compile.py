@@ -21,7 +21,7 @@ from jaxlab.checkpoint.layout import list_committed
 from jaxlab.core.model import compute_dtype
 from jaxlab.parallel import cpu_dispatch
 from jaxlab.training import resume
-from jaxlab.training.fit.footprint import abstract_batch, has_segments
+from jaxlab.training.fit.footprint import abstract_batch
 from jaxlab.training.program import Program, build_valid_program, make_job_mesh
 from jaxlab.training.throughput import peak_flops
 
@@ -65,7 +65,7 @@ class EarlyCompiler:
         with contextlib.suppress(Exception):
             folder = storage.as_path(program.run.out) / "checkpoints"
             if max(list_committed(folder), default=0) < program.run.steps:
-                batch = abstract_batch(program, has_segments(program, tokens))
+                batch = abstract_batch(program, tokens)
                 self._start(program, program.step, program.abstract, batch)
 
     def wait(self) -> None:

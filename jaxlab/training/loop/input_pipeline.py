@@ -3,30 +3,65 @@
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import partial
+from typing import Any
+
+import numpy as np
 
 from jaxlab import data
 from jaxlab.core.model import document_end
 from jaxlab.parallel.host_batch import local_rows, put_batch
 from jaxlab.training.inputs.held_out import select_held_out
+from jaxlab.training.inputs.rows import count_sequences, has_pairs, shares_prefixes
+from jaxlab.training.loop.reference import Reference, attach_reference
 from jaxlab.training.program import Program
 
 
 def open_input_pipelines(
-    program: Program, tokens: data.Tokens, start: int, offset: int, stack: ExitStack
+    program: Program,
+    tokens: data.Tokens,
+    start: int,
+    offset: int,
+    stack: ExitStack,
+    reference: Reference | None = None,
 ) -> tuple[Iterator, Callable[[], Iterator]]:
-    """Returns the training batches from `start` on, and a factory of held-out ones."""
+    """Returns the training batches from `start` on, and a factory of held-out ones.
+
+    Preference pairs need a `reference`.
+    """
     run = program.run
     rows = run.batch_size // run.grad_accum_steps
     local = local_rows(program.mesh, rows)
+    training = _index_training(program, tokens, offset, local)
+    validation = select_held_out(tokens, run.evaluate.holdout_fraction)
+    read_held_out = open_held_out(program, tokens, validation, reference)
+    if reference is not None:
+        # Wherever they begin, the steps of two epochs have every pair.
+        two_epochs = 2 * count_sequences(run, tokens) // run.batch_size + 1
+        stop = min(run.steps, start + two_epochs)
+        batches = _index_training(program, tokens, offset, None)[start:stop]
+        log_odds = reference.compute("train", tokens, batches)
+        training = training.map(partial(attach_reference, log_odds))
+    prefetched = stack.enter_context(
+        data.prefetch(training, start=start, threads=run.data.threads)
+    )
+    put = partial(put_batch, program.mesh, rows=rows, local=local)
+    return map(put, prefetched), read_held_out
+
+
+def _index_training(
+    program: Program, tokens: data.Tokens, offset: int, rows: np.ndarray | None
+) -> Any:
+    """Returns the run's `data.train_batches`."""
+    run = program.run
     shuffles = run.data.order_version != 1
-    training = data.train_batches(
+    return data.train_batches(
         tokens.train,
         length=run.seq_len,
         batch=run.batch_size,
         seed=run.seed,
-        rows=local,
+        rows=rows,
         accumulate=run.grad_accum_steps,
-        eos=_find_document_end(program, tokens),
+        eos=document_end(run, program.model, tokens),
         offset=offset,
         flags=tokens.flags("train"),
         overlong=run.data.overlong,
@@ -35,23 +70,21 @@ def open_input_pipelines(
         mix=tokens.mix,
         documents=tokens.find_short_documents(run.seq_len) if shuffles else None,
         shuffle_documents=shuffles,
+        share_prefixes=shares_prefixes(run, tokens),
     )
-    validation = select_held_out(tokens, run.evaluate.holdout_fraction)
-    read_held_out = open_held_out(program, tokens, validation)
-    prefetched = stack.enter_context(
-        data.prefetch(training, start=start, threads=run.data.threads)
-    )
-    put = partial(put_batch, program.mesh, rows=rows, local=local)
-    return map(put, prefetched), read_held_out
 
 
 def open_held_out(
-    program: Program, tokens: data.Tokens, corpus: data.Tokens
+    program: Program,
+    tokens: data.Tokens,
+    corpus: data.Tokens,
+    reference: Reference | None = None,
 ) -> Callable[[], Iterator[data.Batch]]:
     """Returns a factory of the held-out batches of one corpus of the run's `tokens`.
 
     Each is as large as a micro-batch, which is known to fit. Their size does not change
-    which sequences they hold.
+    which sequences they hold. Conversations share no prefixes, so that they are the
+    sequences of `jaxlab eval`.
 
     Raises:
         UserError: the corpus has no held-out token in the loss.
@@ -59,17 +92,22 @@ def open_held_out(
     run = program.run
     rows = run.batch_size // run.grad_accum_steps
     local = local_rows(program.mesh, rows)
-    held_out = data.eval_batches(
+    index: Any = partial(
+        data.eval_batches,
         corpus.eval,
         length=run.seq_len,
         batch=rows,
-        rows=local,
-        eos=_find_document_end(program, tokens),
+        eos=document_end(run, program.model, tokens),
         max_sequences=program.eval_sequences or None,
         flags=corpus.flags("eval"),
         overlong=run.data.overlong,
         spread=run.evaluate.version > 1,
+        share_prefixes=has_pairs(tokens) and shares_prefixes(run, tokens),
     )
+    held_out = index(rows=local)
+    if reference is not None:
+        log_odds = reference.compute("eval", tokens, index())
+        held_out = held_out.map(partial(attach_reference, log_odds))
     put = partial(put_batch, program.mesh, rows=rows, local=local)
 
     def read_held_out() -> Iterator[data.Batch]:
@@ -77,10 +115,3 @@ def open_held_out(
             yield from map(put, batches)
 
     return read_held_out
-
-
-def _find_document_end(program: Program, tokens: data.Tokens) -> int | None:
-    # If one corpus of a mixture needs its documents isolated, all get segment ids.
-    corpora = [tokens, *(other.tokens for other in tokens.mix)]
-    ends = [document_end(program.run, program.model, corpus) for corpus in corpora]
-    return next((end for end in ends if end is not None), None)

@@ -32,7 +32,7 @@ from jaxlab.system import logs
 from jaxlab.training import loggers, precompile, restore, resume, run_info, saved_run
 from jaxlab.training.fit.job import build_fitted_program
 from jaxlab.training.fit.search import suggest_remedies
-from jaxlab.training.inputs import checks, load_tokens, provenance, resolve_init
+from jaxlab.training.inputs import checks, load_tokens, provenance, resolve_init, rows
 from jaxlab.training.inputs.held_out import (
     Schedule,
     describe_few_rows,
@@ -47,6 +47,7 @@ from jaxlab.training.loop.input_pipeline import open_input_pipelines
 from jaxlab.training.loop.planned_pairs import resolve_pairs
 from jaxlab.training.loop.profiler import StepProfiler
 from jaxlab.training.loop.progress import log_while_busy, progress_bar
+from jaxlab.training.loop.reference import Reference
 from jaxlab.training.loop.silent_corruption import ReplicaConsistencyCheck
 from jaxlab.training.loop.step_metrics import StepMetrics
 from jaxlab.training.loop.step_runner import StepRunner
@@ -143,7 +144,7 @@ def _build_job(run: config.Run, health: Monitor, stack: contextlib.ExitStack) ->
         run = resume.pin_optimizer(run)
         run, total = _derive_steps(run, tokens)
     outdated = *resume.describe_old_recipe(run), *resume.describe_old_order(run, tokens)
-    for line in *find_unused_settings(run), *outdated:
+    for line in *find_unused_settings(run, rows.has_pairs(tokens)), *outdated:
         logger.warning(f"warning: {line}")
     with log_while_busy("building the program"):
         mesh = make_job_mesh(run)
@@ -209,6 +210,7 @@ def _load_inputs(
     run = resolve_init(provenance.pin_inputs(run, before))
     before_bpe = partial(compiler.guess_program, run)
     tokens = load_tokens(run.data, run.data.corpus, before_bpe)
+    run = rows.adapt_to_rows(run, tokens, resumes=before is not None)
     run = resolve_seq_len(run, tokens)
     run = choose_trainable_tokens(run, tokens, resumes=before is not None)
     base_hash = saved_run.fingerprint_init(run.init)
@@ -236,7 +238,7 @@ def _derive_steps(
     """
     if run.epochs is None:
         return run, None
-    total = data.count_sequences(tokens, run.seq_len, run.data.overlong, run.epochs)
+    total = rows.count_sequences(run, tokens, run.epochs)
     folder = storage.as_path(run.out) / "checkpoints"
 
     def count() -> int:
@@ -311,7 +313,7 @@ def open_loop(job: Job, state: State, resume_step: int | None) -> Iterator[Loop]
         epoch_metric = run_info.make_epoch_metric(run, job.tokens, offset)
         _record_start(job, start, writer, folder)
 
-        batches, held_out = _open_inputs(job, start, offset, stack)
+        batches, held_out = _open_inputs(job, state, start, offset, stack)
         stop_signals = stack.enter_context(catch_stop_signals())
         bar = stack.enter_context(progress_bar(start, run.steps))
         schedules = _make_schedule_metrics(program, start, epoch_metric)
@@ -382,12 +384,22 @@ def _record_start(
 
 
 def _open_inputs(
-    job: Job, start: int, offset: int, stack: contextlib.ExitStack
+    job: Job, state: State, start: int, offset: int, stack: contextlib.ExitStack
 ) -> tuple[Iterator, Callable[[], Iterator]]:
     """Opens the input pipelines, at this job's own offset among its peers."""
     peer_tokens = int(job.peers.data_offset * len(job.tokens.train))
     offset += peer_tokens // job.program.run.seq_len
-    return open_input_pipelines(job.program, job.tokens, start, offset, stack)
+    arguments = job.program, job.tokens, start, offset, stack
+    if not rows.has_pairs(job.tokens):
+        return open_input_pipelines(*arguments)
+
+    def get_base() -> State:
+        return restore.initial_state(job.program) if start else state
+
+    with job.health.pause("reference"):
+        return open_input_pipelines(
+            *arguments, Reference(job.program, job.inputs, get_base)
+        )
 
 
 def _make_schedule_metrics(

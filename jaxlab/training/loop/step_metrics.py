@@ -85,7 +85,8 @@ class StepMetrics:
         scalars = run_info.step_scalars(values)
         loss = scalars["train/loss"]
         self._bar.set_postfix_str(f"loss {loss:.3f}", refresh=step == self._start + 1)
-        if values["finite"].all() and (count := scalars.get("train/loss_tokens", 1)):
+        count = scalars.get("train/loss_tokens", scalars.get("train/pairs", 1))
+        if values["finite"].all() and count:
             self._loss_sums.append((loss * count, count))
         if step % run.log_every == 0 or step in (1, run.steps):
             if self._loss_sums:
@@ -119,7 +120,9 @@ class StepMetrics:
             self._writer.text(step, "sample", f"```text\n{result.sample}\n```")
         self._writer.flush()  # a run that resumes from this step does not evaluate it
         with tqdm.external_write_mode():
-            logger.info(f"step {step}/{steps}: {tag} {loss:.4f}")
+            accuracy = result.scores.get("eval/accuracy")
+            further = "" if accuracy is None else f", eval/accuracy {accuracy:.3f}"
+            logger.info(f"step {step}/{steps}: {tag} {loss:.4f}{further}")
             if step == steps and result.sample:
                 logger.info(f"sample:\n{result.sample}")
 

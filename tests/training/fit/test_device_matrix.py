@@ -10,7 +10,7 @@ import jax
 import pytest
 
 from benchmarks.training import gpu_memory
-from jaxlab import config
+from jaxlab import config, data
 from jaxlab.cli import run_command
 from jaxlab.commands import _dry_run
 from jaxlab.commands.overlap import open_mesh
@@ -18,6 +18,7 @@ from jaxlab.overlap.analysis import aot
 from jaxlab.system.package import shipped_configs
 from jaxlab.training.fit import footprint, search
 from jaxlab.training.program import build_valid_program
+from tests.data.support.chat import write_rows
 from tests.support import ROOT
 from tests.support.cases import campaign, campaign_except
 
@@ -162,3 +163,14 @@ def test_variant_compiles_within_the_cards_memory(variant, seed):
     assert prediction.fits
     assert (prediction.fit.footprint.attention == FLASH) == (card != "t4")
     jax.clear_caches()
+
+
+@pytest.mark.parametrize("variant", campaign_except(VARIANTS, "lora", "pipeline"))
+def test_pairs_that_share_prefixes_keep_flash_attention(variant, tmp_path):
+    rows = [{"prompt": f"Hi {i}", "chosen": "Ahoy", "rejected": "No"} for i in range(9)]
+    tokens = data.load(write_rows(tmp_path / "a.jsonl", rows), cache=tmp_path / "cache")
+    program = build(VARIANTS[variant], "cuda:h100:4")
+    batch = footprint.abstract_batch(program, tokens)
+    assert isinstance(batch.segments_abt, data.PrefixTree)
+    with aot.trace_for(program.mesh):
+        check_kernels(program.step.lower(program.abstract, batch).as_text(), True)

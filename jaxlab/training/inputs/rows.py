@@ -1,0 +1,69 @@
+"""Adapts a run to the rows of its corpus: shared prefixes, and preference pairs."""
+
+import dataclasses
+
+import jax
+
+from jaxlab import config, data
+from jaxlab.core.model import build_model, takes_segments
+from jaxlab.data import prefixes
+from jaxlab.errors import ConfigError
+from jaxlab.optimizers import get_inner, replace_inner
+from jaxlab.system.auto import is_auto
+
+MAX_SHARED_TOKENS = 2**27
+"""More tokens of conversations share no prefixes, since each start reads them all."""
+DPO_LR_DIVISOR = 10
+"""DPO's gradient sums over an answer's tokens, and its optimum is near the base."""
+
+
+def has_pairs(tokens: data.Tokens) -> bool:
+    """Returns whether a corpus consists of preference pairs."""
+    return prefixes.has_pairs(tokens.flags("train"))
+
+
+def shares_prefixes(run: config.Run, tokens: data.Tokens) -> bool:
+    """Returns whether a run's training batches have a `PrefixTree`."""
+    # A user's `build` may have changed the functions of a GPT.
+    is_built_in = getattr(type(run.model), "build", None) is config.GPT.build
+    corpora = [tokens, *(other.tokens for other in tokens.mix)]
+    are_packed = all(corpus.flags("train") is not None for corpus in corpora)
+    is_small = sum(len(corpus.train) for corpus in corpora) <= MAX_SHARED_TOKENS
+    is_possible = is_built_in and are_packed and (is_small or has_pairs(tokens))
+    return run.data.share_prefixes and is_possible
+
+
+def count_sequences(
+    run: config.Run, tokens: data.Tokens, epochs: float | None = None
+) -> int:
+    """Returns `data.count_sequences` for a run's settings."""
+    share = shares_prefixes(run, tokens)
+    return data.count_sequences(tokens, run.seq_len, run.data.overlong, epochs, share)
+
+
+def adapt_to_rows(run: config.Run, tokens: data.Tokens, resumes: bool) -> config.Run:
+    """Keeps a new run on TPU from sharing prefixes, and lowers an open rate for DPO.
+
+    Raises:
+        ConfigError: the run's settings do not suit its preference pairs.
+    """
+    if jax.default_backend() == "tpu" and not resumes:  # see `kernels.attention`
+        options = dataclasses.replace(run.data, share_prefixes=False)
+        run = dataclasses.replace(run, data=options)
+    others = [tokens.flags("eval"), *(x.tokens.flags("train") for x in tokens.mix)]
+    if not (has_pairs(tokens) or any(map(prefixes.has_pairs, others))):
+        return run
+    if tokens.mix or not (has_pairs(tokens) and prefixes.has_pairs(others[0])):
+        raise ConfigError(
+            "preference pairs need held-out pairs, and no --data.mix; name all files of"
+            " pairs with one glob, and pass only pairs as --data.validation"
+        )
+    if run.z_loss:
+        raise ConfigError(f"z_loss is {run.z_loss}, but must be 0 for preference pairs")
+    if not takes_segments(build_model(run.model, tokens.tokenizer.vocab_size).apply):
+        raise ConfigError("preference pairs need a model whose apply takes `segments`")
+    inner = get_inner(run.optimizer)
+    if not (isinstance(inner, config.AdamW | config.Optax) and is_auto(inner, "lr")):
+        return run
+    inner = dataclasses.replace(inner, lr=round(inner.lr / DPO_LR_DIVISOR, 15))
+    return dataclasses.replace(run, optimizer=replace_inner(run.optimizer, inner))

@@ -1,0 +1,115 @@
+"""Computes DPO's reference, the log-odds of each pair under the run's first weights.
+
+Only pairs that the run will read are scored, before its first step. The results are
+kept in the run folder, so a resumed run has the same ones and needs no second model.
+"""
+
+import io
+import time
+from collections.abc import Callable
+from functools import cache, partial
+from typing import Any
+
+import jax
+import numpy as np
+from jax.sharding import NamedSharding, PartitionSpec
+
+from jaxlab import config, storage
+from jaxlab.core.loss import compute_log_odds
+from jaxlab.core.model import VariablesApply
+from jaxlab.core.state import State
+from jaxlab.core.step import split_micro_batches
+from jaxlab.data import Batch, Tokens
+from jaxlab.data.packing import find_spans
+from jaxlab.data.token_files.folder import hash_json
+from jaxlab.parallel.host_batch import local_rows, put_batch
+from jaxlab.parallel.multihost import broadcast_bytes
+from jaxlab.system import logs
+from jaxlab.training.inputs.provenance import Provenance
+from jaxlab.training.program import Program, micro_batch_tokens
+
+logger = logs.get_logger(__name__)
+
+FOLDER = "reference"
+SAVE_INTERVAL_S = 30.0
+
+
+class Reference:
+    """Scores pairs with the reference model; all processes must call it together."""
+
+    def __init__(
+        self, program: Program, inputs: Provenance, get_base: Callable[[], State]
+    ) -> None:
+        """`get_base` returns the state before step 1, and is called only if needed."""
+        run = program.run
+        self._program = program
+        self._get_weights = cache(lambda: program.weights(get_base()))
+        model = config.to_json((run.model, run.lora, run.trainable, run.frozen_dtype))
+        base = inputs.base.content_hash or run.seed, run.init.adapter
+        self._key = hash_json([model, base, inputs.corpus.content_hash])[:16]
+        replicated = NamedSharding(program.mesh, PartitionSpec())
+        self._score = jax.jit(partial(_score, program), out_shardings=replicated)
+
+    def compute(self, split: str, tokens: Tokens, batches: Any) -> np.ndarray:
+        """Returns the log-odds of a split's pairs; NaN for those in no batch.
+
+        The dataset `batches` has the rows of all processes.
+        """
+        out = storage.as_path(self._program.run.out)
+        path = out / FOLDER / f"{split}-{self._key}.npy"
+        flags: Any = tokens.flags(split)
+        log_odds = _load(path, len(find_spans(flags).document_starts))
+        last_save = time.monotonic()
+        is_saved = True
+        for number in range(len(batches)):
+            is_saved &= not self._fill(log_odds, batches[number])
+            is_due = time.monotonic() - last_save > SAVE_INTERVAL_S
+            if not is_saved and (is_due or number == len(batches) - 1):
+                _save(path, log_odds)
+                logger.info(f"reference {split}: {number + 1}/{len(batches)} batches")
+                last_save = time.monotonic()
+                is_saved = True
+        return log_odds
+
+    def _fill(self, log_odds: np.ndarray, batch: Batch) -> bool:
+        """Scores a batch if it has pairs without a result; returns whether it had."""
+        pairs_abt = batch.targets_abt.pairs
+        is_new_abt = (pairs_abt >= 0) & np.isnan(log_odds[pairs_abt])
+        if not is_new_abt.any():
+            return False
+        mesh = self._program.mesh
+        rows = pairs_abt.shape[1]
+        local = local_rows(mesh, rows)
+        batch = put_batch(mesh, jax.tree.map(lambda x: x[:, local], batch), rows, local)
+        scores_abt = np.asarray(self._score(self._get_weights(), batch))
+        log_odds[pairs_abt[is_new_abt]] = scores_abt[is_new_abt]
+        return True
+
+
+def attach_reference(log_odds: np.ndarray, batch: Batch) -> Batch:
+    """Returns a batch whose targets have the results of `Reference.compute`."""
+    targets = batch.targets_abt
+    reference = np.where(targets.pairs >= 0, log_odds[targets.pairs], 0)
+    return batch._replace(targets_abt=targets._replace(reference=reference))
+
+
+def _score(program: Program, weights: Any, batch: Batch) -> jax.Array:
+    """Returns `compute_log_odds` of each micro-batch."""
+    tokens = micro_batch_tokens(program.run, program.mesh)
+    pieces = batch if tokens is None else split_micro_batches(batch, tokens)
+    score = partial(compute_log_odds, weights, apply=VariablesApply(program.model))
+    return jax.lax.map(score, pieces).reshape(batch.mask_abt.shape)
+
+
+def _load(path: storage.AnyPath, pairs: int) -> np.ndarray:
+    is_stored = jax.process_index() == 0 and path.is_file()
+    stored = broadcast_bytes(path.read_bytes() if is_stored else b"")
+    return np.load(io.BytesIO(stored)) if stored else np.full(pairs, np.nan, np.float32)
+
+
+def _save(path: storage.AnyPath, log_odds: np.ndarray) -> None:
+    if jax.process_index() == 0:
+        buffer = io.BytesIO()
+        np.save(buffer, log_odds)
+        path.parent.mkdir(exist_ok=True)
+        storage.write_bytes(path, buffer.getbuffer())

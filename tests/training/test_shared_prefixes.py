@@ -1,0 +1,76 @@
+"""The runs whose packed rows share prefixes, and those that pack as before."""
+
+import dataclasses
+import json
+from pathlib import Path
+
+import jax
+import pytest
+
+from jaxlab import config
+from jaxlab.errors import UserError
+from jaxlab.train import train
+from jaxlab.training import load_tokens, resume
+from jaxlab.training.inputs import rows
+from tests.data.support.chat import write_rows
+from tests.support.runs import metrics, tiny
+from tests.training.support.options import Bigram
+
+ROWS = [{"prompt": f"You are a sailor. {i}", "completion": "Ahoy"} for i in range(60)]
+
+
+@pytest.fixture
+def run(tmp_path):
+    run = tiny(tmp_path, seq_len=48, batch_size=1)
+    return with_data(run, corpus=write_rows(tmp_path / "rows.jsonl", ROWS))
+
+
+def with_data(run, **fields):
+    return dataclasses.replace(run, data=dataclasses.replace(run.data, **fields))
+
+
+def shares(run):
+    return rows.shares_prefixes(run, load_tokens(run.data, run.data.corpus))
+
+
+def test_only_the_built_in_model_on_conversations_shares(run, tmp_path):
+    assert shares(run)
+    assert not shares(with_data(run, share_prefixes=False))
+    assert not shares(dataclasses.replace(run, model=Bigram()))
+    assert not shares(with_data(run, corpus=str(tmp_path / "corpus")))
+    assert not shares(with_data(run, mix=(f"{tmp_path / 'corpus'}=0.5",)))
+
+
+def test_a_new_run_on_tpu_keeps_splash_attention(run, monkeypatch):
+    tokens = load_tokens(run.data, run.data.corpus)
+    monkeypatch.setattr(jax, "default_backend", lambda: "tpu")
+    assert not shares(rows.adapt_to_rows(run, tokens, resumes=False))
+    assert shares(rows.adapt_to_rows(run, tokens, resumes=True))
+
+
+@pytest.mark.slow
+def test_an_epoch_has_the_same_targets_in_fewer_steps(run):
+    totals = {}
+    for share in True, False:
+        epoch = dataclasses.replace(run, out=f"{run.out}-{share}", epochs=1.0)
+        train(with_data(epoch, share_prefixes=share), None)
+        totals[share] = [x["train/loss_tokens"] for x in metrics(epoch.out).values()]
+    assert sum(totals[True]) == sum(totals[False])
+    assert 2 * len(totals[True]) < len(totals[False])
+
+
+@pytest.mark.slow
+def test_a_stored_run_keeps_its_batches(run):
+    train(run, None)
+    assert shares(resume.pin_release(run))
+    longer = dataclasses.replace(run, steps=8)
+    with pytest.raises(UserError, match="--data.share-prefixes True, not False"):
+        train(with_data(longer, share_prefixes=False), None)
+    path = Path(run.out, "config.json")
+    stored = json.loads(path.read_text())
+    del stored["data"]["share_prefixes"]
+    stored["data"]["release"] = "0.9"
+    path.write_text(json.dumps(stored))
+    assert not shares(resume.pin_release(run))
+    new = dataclasses.replace(config.load(path), out=f"{run.out}-new")
+    assert shares(resume.pin_release(new))
