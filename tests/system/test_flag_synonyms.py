@@ -6,7 +6,6 @@ import re
 import pytest
 
 from jaxlab import config
-from jaxlab.cli import run_command
 from jaxlab.errors import ConfigError
 from jaxlab.system.flags.synonyms import HINTS, SYNONYMS, translate_flag
 
@@ -43,11 +42,10 @@ def test_synonyms_compose_with_other_flags():
         config.parse("gui_pix --max_steps 5".split())
 
 
-def test_only_a_flag_with_another_meaning_is_warned_of(capsys):
-    flags = "--max_length=32 --learning_rate 0.5 --dry-run"
-    run_command(["train", "gpt_tiny", *flags.split()])
-    (warning,) = capsys.readouterr().err.splitlines()
-    assert warning.startswith("warning: --max_length is taken as")
+@pytest.mark.parametrize("flag", ["--max_length", "--max_seq_length"])
+def test_length_of_one_example_is_refused(flag):
+    with pytest.raises(ConfigError, match="pass --seq-len, .* packed"):
+        config.parse(["gpt_tiny", flag, "32"])
 
 
 def test_accumulation_that_would_multiply_the_batch_is_refused():

@@ -1,6 +1,5 @@
 """The flags of TRL, transformers and MaxText, and their counterparts in a config."""
 
-from collections.abc import Iterable, Iterator
 from typing import Any
 
 from jaxlab.errors import ConfigError
@@ -25,8 +24,6 @@ SYNONYMS = {
     "lora_r": "lora.rank",
     "lora_rank": "lora.rank",
     "lr": "optimizer.lr",
-    "max_length": "seq-len",
-    "max_seq_length": "seq-len",
     "max_steps": "steps",
     "max_target_length": "seq-len",
     "model_name_or_path": "init.path",
@@ -37,14 +34,7 @@ SYNONYMS = {
     "warmup_steps": "optimizer.warmup",
     "weight_decay": "optimizer.weight-decay",
 }
-"""Flags that are accepted; those not in `DIFFERENCES` mean the same as ours."""
-
-_PACKED_LENGTH = (
-    "is the length of a sequence into which examples are packed, so a step can train "
-    "on more examples than --batch-size"
-)
-DIFFERENCES = {"max_length": _PACKED_LENGTH, "max_seq_length": _PACKED_LENGTH}
-"""The meaning here of those synonyms that differ from the other trainer's flag."""
+"""Flags that are accepted, since they mean the same as ours."""
 
 _HINTS = {
     "base_output_directory run_name logging_dir": "--out, the run's own folder",
@@ -64,6 +54,8 @@ _HINTS = {
     "decay to --optimizer.end-factor times the peak",
     "max_grad_norm gradient_clipping_threshold": "--optimizer.clip, where None, not 0, "
     "turns clipping off",
+    "max_length max_seq_length": "--seq-len, the length of a sequence into which "
+    "examples are packed, so a step can train on more examples than --batch-size",
     "optim opt_type": "--optimizer adamw, muon or a name in optax",
     "per_device_batch_size per_device_train_batch_size per_device_eval_batch_size": (
         "--batch-size, the sequences of one optimizer step over all "
@@ -112,18 +104,6 @@ def translate_flag(argument: str, run: Any) -> str:
     if name in HINTS and _has_section(run, HINTS[name].split()[0].strip("-,")):
         raise ConfigError(f"there is no flag {flag}; pass {HINTS[name]}")
     return argument
-
-
-def describe_differences(arguments: Iterable[str], run: Any) -> Iterator[str]:
-    """Yields a warning for each accepted flag that means something else here."""
-    for argument in arguments:
-        flag = argument.partition("=")[0]
-        difference = DIFFERENCES.get(flag[2:].replace("-", "_"))
-        if difference is None:
-            continue
-        ours = translate_flag(flag, run)
-        if ours != flag:
-            yield f"{flag} is taken as {ours}, which {difference}"
 
 
 def _has_section(run: Any, flag: str) -> bool:
