@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from jaxlab import checkpoint, config, data
-from jaxlab.system import logs
+from jaxlab.errors import UserError
 from jaxlab.training import restore, run_info
 from jaxlab.training.inputs import provenance
 from jaxlab.training.loop import evaluator, setup
@@ -144,9 +144,9 @@ def test_new_runs_of_any_batch_size_read_the_same_rows(tmp_path, batch_size):
     assert rows == sample_rows(job.tokens, 32)
 
 
-@pytest.mark.parametrize("batches", [6, 3])
+@pytest.mark.parametrize("batches", [6, 3, 5])
 def test_resumed_run_of_0_9_keeps_its_rows_and_interval(tmp_path, batches):
-    """Its 6 batches of 8 sequences are 3 in today's unit."""
+    """Its 6 batches of 8 sequences are 3 in today's unit; 5 needs `allow_change`."""
     run = make_run(tmp_path, model=Pair(), batch_size=8)
     start(run)
     with edit_json(Path(run.out, "config.json")) as stored:
@@ -165,10 +165,13 @@ def test_resumed_run_keeps_its_rows_until_it_asks_for_others(tmp_path):
     assert rows == sample_rows(job.tokens, 32)
     for batch_size in 24, 8, 16:
         assert start(run, batch_size=batch_size)[1] == rows
-    lines = []
-    with logs.forward_to(lines.append):
-        assert len(start(run, evaluate=config.Evaluate(batches=3))[1]) == 48
-    assert any("--evaluate.batches was 2 so far" in line for line in lines)
+    larger = config.Evaluate(batches=3)
+    with pytest.raises(UserError, match="--evaluate.batches 2, not 3; .*allow-change"):
+        start(run, evaluate=larger)
+    assert len(start(run, evaluate=larger, allow_change=True)[1]) == 48
+    assert len(start(run, evaluate=larger)[1]) == 48
+    unranked = config.Checkpoint(keep_best=0)
+    assert start(run, checkpoint=unranked)[1] == rows
 
 
 @pytest.mark.parametrize("kind", [config.Run, OwnRun])

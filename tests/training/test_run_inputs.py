@@ -175,6 +175,7 @@ def test_a_change_that_may_move_rows_across_the_split_is_refused(
     (tmp_path / "corpus").mkdir()
     run = config.Run(str(tmp_path), data=config.Data(str(tmp_path / "corpus")))
     run = with_data(run, cache=str(tmp_path), eval_fraction=0.2, release=release)
+    run = dataclasses.replace(run, checkpoint=config.Checkpoint(keep_best=0))
     write(files)
     before = record_inputs(run)
     if release == "0.9":  # which recorded no split
@@ -187,6 +188,25 @@ def test_a_change_that_may_move_rows_across_the_split_is_refused(
         with pytest.raises(UserError, match="rows may move .* undo the change"):
             provenance.check_resume(run, before, now, 5)
     provenance.check_resume(with_data(run, allow_change=moves_rows), before, now, 5)
+
+
+def test_best_checkpoint_is_not_chosen_by_losses_on_different_rows(tmp_path):
+    corpus = tmp_path / "corpus"
+    corpus.mkdir()
+    for name, lines in SPLIT_FILES.items():
+        (corpus / name).write_text("".join(lines))
+    options = config.Data(str(corpus), cache=str(tmp_path))
+    run = config.Run(str(tmp_path), data=options)
+    config.save(run, tmp_path / "config.json")
+    before = record_inputs(run)
+    (corpus / "train.jsonl").write_text("".join(ROWS[:70]))
+    before = provenance.check_resume(run, before, record_inputs(run), 5)
+    (corpus / "val.jsonl").write_text("".join(ROWS[80:]))
+    now = record_inputs(run)
+    with pytest.raises(UserError, match="held-out rows .* --data.allow-change"):
+        provenance.check_resume(run, before, now, 5)
+    before = provenance.check_resume(with_data(run, allow_change=True), before, now, 5)
+    assert provenance.check_resume(run, before, now, 6) == now
 
 
 @pytest.mark.slow

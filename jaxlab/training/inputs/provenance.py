@@ -3,7 +3,8 @@
 `inputs.json` in the run folder has the name and the content hash of each. The same
 content under another name is the same input. Other content under the same name gets a
 warning, and the run resumes, unless rows may have moved between training and held-out
-data. An input that differs in both is most likely meant for a new run, and is rejected.
+data, or its best checkpoint was chosen on other held-out rows. An input that differs in
+both is most likely meant for a new run, and is rejected.
 
 It also has the size of the held-out sample, which a resumed run keeps.
 """
@@ -181,7 +182,10 @@ def pin_eval_sequences(run: config.Run, before: Provenance | None) -> int:
 
     A resumed run keeps their number, and with it the rows by which its checkpoints are
     ranked, whatever its batch and micro-batches are now. Only another
-    `evaluate.batches` changes it, with a warning.
+    `evaluate.batches` changes it.
+
+    Raises:
+        UserError: the best checkpoint would be chosen by losses on different rows.
     """
     requested = count_eval_sequences(config.to_json(run))
     stored = None if before is None else resume.read_resumed_json(run)
@@ -194,12 +198,20 @@ def pin_eval_sequences(run: config.Run, before: Provenance | None) -> int:
     # A shipped config may state an earlier release's rows in today's unit.
     if run.evaluate.batches in (batches, sequences / EVAL_BATCH):
         return sequences
-    if requested != sequences:
-        logger.warning(
-            f"warning: --evaluate.batches was {batches} so far, so eval/loss may cover "
-            "other rows from here on than those that ranked the earlier checkpoints"
+    if requested == sequences or run.allow_change or not run.checkpoint.keep_best:
+        return requested
+    if releases.is_before(run.data.release, "0.10"):
+        # It may have stored another number than its unchanged command has.
+        logger.info(
+            f"{run.out} keeps the held-out rows that it began with; --allow-change "
+            f"applies --evaluate.batches {run.evaluate.batches}"
         )
-    return requested
+        return sequences
+    raise UserError(
+        f"{run.out} chooses its best checkpoint on the rows of --evaluate.batches "
+        f"{batches}, not {run.evaluate.batches}; pass {batches}, or another --out for "
+        "a new run, or --allow-change to compare losses on different rows"
+    )
 
 
 def check_resume(
@@ -236,6 +248,14 @@ def check_resume(
             f"{run.out} has finished, and {name} is not what it trained on; "
             "pass another --out for a new run"
         )
+    has_other_rows = before.split.eval_hash not in (None, now.split.eval_hash)
+    is_ranked = run.checkpoint.keep_best > 0
+    if corpus_changed and has_other_rows and is_ranked and not run.data.allow_change:
+        raise UserError(
+            f"the held-out rows of {now.corpus.name}, on which {run.out} chooses its "
+            "best checkpoint, have changed; undo the change, or pass another --out for "
+            "a new run, or --data.allow-change to compare losses on different rows"
+        )
     stored = config.read_json(storage.as_path(run.out) / "config.json")
     config_resume.check_settings(run, stored, step)
     if has_base and base_changed:
@@ -248,7 +268,7 @@ def check_resume(
         change = "whose tokens have changed" if is_same else f"not {now.corpus.name}"
         logger.warning(
             f"warning: {run.out} has trained on {before.corpus.name}, {change}; the "
-            "order of the examples, and perhaps the held-out data, differ from here on"
+            "order of the examples differs from here on"
         )
     is_known = before.base.content_hash is not None
     base = before.base if is_known or base_changed else now.base

@@ -265,7 +265,7 @@ PERMISSIONS = {
     **dict.fromkeys(
         [
             *(f"Run.{x}" for x in "seed seq_len z_loss balance_loss ema".split()),
-            *("Data.isolate_documents", "Data.overlong"),
+            *("Data.isolate_documents", "Data.overlong", "Evaluate.batches"),
             *(f"AdamW.{x}" for x in "b1 b2 eps weight_decay warmup_from_zero".split()),
             *(f"{x}.{name}" for x in ("AdamW", "Optax") for name in SCHEDULE),
             *("Optax.muon_per_layer", "NoLoCo.inner", "Gossip.inner"),
@@ -274,5 +274,8 @@ PERMISSIONS = {
     ),
     "Data.eval_fraction": "data.allow_change",
     "Data.validation": "data.allow_change",
+    "Data.text_field": "data.allow_change",
+    "Data.encoding": "data.allow_change",
+    "Data.columns": "data.allow_change",
 }
 """The fields whose change a resume refuses, and the field that permits each change."""
