@@ -49,7 +49,12 @@ def lacks_demonstrations(run: RLRun, store: Store) -> bool:
 
 
 def import_recordings(run: RLRun, store: Store) -> None:
-    """Makes the store's recordings those of the folder, and logs what is left out."""
+    """Makes the store's recordings those of the folder, and logs what is left out.
+
+    Raises:
+        UserError: a run without weights yet names a folder that does not exist.
+    """
+    has_cloned = queries.latest_version(store.database) is not None
     archive = Archive(find_folder(run))
     if not archive.folder.exists():
         # The working directory may have changed, which must not cost the run its data.
@@ -58,14 +63,14 @@ def import_recordings(run: RLRun, store: Store) -> None:
                 f"warning: {archive.folder} does not exist, so the run keeps its "
                 f"copies of {copies} recordings"
             )
-        elif run.cloning.recordings is not None:
-            logger.warning(
-                f"warning: cloning.recordings {archive.folder} does not exist"
+        elif run.cloning.recordings is not None and not has_cloned:
+            raise UserError(
+                f"cloning.recordings {archive.folder} does not exist; correct it, run "
+                "`jaxlab record CONFIG`, or pass --cloning.recordings None"
             )
         return
     demos = _encode_archive(run, archive)
     changes = demonstrations.replace_recordings(store, demos)
-    has_cloned = queries.latest_version(store.database) is not None
     if demos and not run.cloning.updates and not run.objective.replay:
         logger.warning(
             "warning: cloning.updates and objective.replay are 0, so the recordings "

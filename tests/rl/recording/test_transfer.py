@@ -115,6 +115,15 @@ def test_store_follows_the_folder_and_gets_what_an_expert_would_give(archive):
     assert (hash_problem(expected.text, expected.images[0]),) in seen
 
 
+def test_missing_folder_that_was_named_is_refused_before_cloning(monkeypatch):
+    assert import_recordings() == ([], [])
+    run = dataclasses.replace(RUN, cloning=Cloning(2, recordings="typo"))
+    with pytest.raises(UserError, match="cloning.recordings typo does not exist"):
+        import_recordings(run)
+    monkeypatch.setattr(transfer.queries, "latest_version", lambda database: 0)
+    assert import_recordings(run) == ([], [])
+
+
 def test_unusable_recordings_are_reported(archive):
     with open_session(archive) as session:
         name = f"color-{solve(session).seed}"
