@@ -17,7 +17,7 @@ from jaxlab import config, config_resume
 from jaxlab.config_json import check_secrets, get_recorded, read_json
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.rl import messages, protocol
-from jaxlab.rl.config import RLRun, normalize_out, resolve_defaults, validate
+from jaxlab.rl.config import Envs, RLRun, normalize_out, resolve_defaults, validate
 from jaxlab.rl.dashboard.metrics import (
     RunStats,
     build_table,
@@ -39,6 +39,7 @@ from jaxlab.rl.envs.api import Crash, expert_action, has_expert
 from jaxlab.rl.envs.bridge.remote import find_interpreter
 from jaxlab.rl.envs.desktop.osworld_tasks import expand_tasks, is_osworld
 from jaxlab.rl.envs.wrappers.screen import require_spaces
+from jaxlab.rl.notices import collect_truncations
 from jaxlab.rl.policies.pretrained import pin_hub_models
 from jaxlab.rl.recording import transfer
 from jaxlab.rl.recording.archive import find_folder
@@ -193,6 +194,7 @@ def probe_env(run: RLRun, needs_expert: bool = True) -> Space:
     """
     with kill_children_on_exit(), contextlib.closing(make_env(run.envs)) as env:
         require_spaces(env, run.envs.id)
+        needed_tokens = 0
         try:
             expert_ok = not run.cloning.updates or not needs_expert
             expert_tasks = run.cloning.tasks or run.envs.tasks
@@ -200,13 +202,16 @@ def probe_env(run: RLRun, needs_expert: bool = True) -> Space:
             if is_osworld(run.envs.id):  # `expand_tasks` has checked all their files
                 tasks = tasks[:1]
             for task in tasks:
-                env.reset(seed=0, options={"task": task})
+                with collect_truncations() as lengths:
+                    env.reset(seed=0, options={"task": task})
+                needed_tokens = max([needed_tokens, *lengths])
                 expert = task in expert_tasks and has_expert(env)
                 expert_ok = expert_ok or (expert and expert_action(env) is not None)
         except ValueError as error:
             raise ConfigError(f"envs.tasks: {error}") from error
         except Crash as error:
             raise UserError(f"envs.id {run.envs.id}: {error}") from error
+        _check_tokens(run, needed_tokens)
         if warning := describe_lower_limit(env, run.envs):
             logger.warning(warning)
         if not expert_ok:
@@ -218,6 +223,20 @@ def probe_env(run: RLRun, needs_expert: bool = True) -> Space:
             )
         run.policy.build(env.observation_space)
         return env.observation_space
+
+
+def _check_tokens(run: RLRun, needed: int) -> None:
+    """Refuses a new run whose first problems do not fit in the default `envs.tokens`.
+
+    Another limit is the user's choice, and a stored policy was trained with its own.
+    """
+    is_default = run.envs.tokens == Envs.tokens
+    is_new = not Path(run.out, "config.json").exists()
+    if needed > run.envs.tokens and is_default and is_new:
+        raise ConfigError(
+            f"the policy would see only {run.envs.tokens} of the {needed} tokens of an "
+            f"instruction or page; set --envs.tokens to {needed} or more"
+        )
 
 
 def _find_latest_step(out: Path) -> int:

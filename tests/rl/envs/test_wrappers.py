@@ -241,6 +241,29 @@ def test_env_with_task_argument_is_recreated_per_task():
         assert observation["text"] == f"do {task}"
 
 
+def test_new_run_is_refused_if_the_default_would_truncate_its_task(tmp_path):
+    gymnasium.register("Wordy-v0", FixedTaskEnv)
+
+    def probe(words, **limits):
+        envs = Envs("Wordy-v0", tasks=("short", "go " * words), **limits)
+        return probe_env(RLRun(out=str(tmp_path), envs=envs))["instruction"].shape
+
+    assert probe(31) == (32,)
+    with pytest.raises(ConfigError, match="set --envs.tokens to 41 or more"):
+        probe(40)
+    assert probe(40, tokens=41) == (41,)
+    assert probe(40, tokens=8) == (8,)
+    (tmp_path / "config.json").write_text("{}")
+    assert probe(40) == (32,)
+
+
+def test_long_instruction_during_a_run_is_truncated():
+    gymnasium.register("Growing-v0", FixedTaskEnv)
+    env = make_env(Envs("Growing-v0"))
+    observation, _ = env.reset(seed=0, options={"task": "go " * 40})
+    assert np.count_nonzero(observation["instruction"]) == 32
+
+
 def test_done_ends_only_a_solved_or_submitted_episode():
     env = ScreenAdapter(RecordingEnv(box(64, 64, 3), spaces.Discrete(3)))
     click, done = Action(Kind.CLICK).to_dict(), Action(Kind.DONE).to_dict()

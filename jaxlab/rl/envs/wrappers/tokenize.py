@@ -10,7 +10,7 @@ from gymnasium import spaces
 
 from jaxlab.rl.envs.api import PAD
 from jaxlab.rl.envs.vocabulary import MAX_CHARACTERS
-from jaxlab.rl.notices import warn_once
+from jaxlab.rl.notices import report_truncation, warn_once
 
 
 class TokenizeInstruction(gymnasium.ObservationWrapper):
@@ -45,9 +45,10 @@ class TokenizeInstruction(gymnasium.ObservationWrapper):
 def pad_instruction(ids: Sequence[int], length: int) -> np.ndarray:
     """Pads or truncates token ids to int32 [length]; warns once if it truncates."""
     if len(ids) > length:
-        warn_once(
+        report_truncation(
             f"an instruction is longer than envs.tokens {length}, so the policy does "
             "not see its end; increase it (`jaxlab env check` shows what the policy "
-            "sees)"
+            "sees)",
+            needed=len(ids),
         )
     return np.array([*ids[:length], *[PAD] * (length - len(ids))], np.int32)

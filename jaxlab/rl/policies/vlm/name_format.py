@@ -21,7 +21,7 @@ from jaxlab.errors import ConfigError
 from jaxlab.rl.envs import elements
 from jaxlab.rl.envs.elements import Element, Page
 from jaxlab.rl.envs.gestures import ElementAction
-from jaxlab.rl.notices import warn_once
+from jaxlab.rl.notices import report_truncation, warn_once
 from jaxlab.rl.policies.vlm.element_format import DECLINE_HINT, RECENT_ACTIONS
 from jaxlab.rl.policies.vlm.response_tree import PADDING, ResponseTree, build_tree
 
@@ -254,9 +254,10 @@ class PageTree(gymnasium.ObservationWrapper):
             )
         room = length - len(tree.nodes_m2)
         if len(prompt) > room:
-            warn_once(
+            report_truncation(
                 f"a page and its actions are longer than envs.tokens {length}, so the "
-                "policy does not see the end of the page; increase it"
+                "policy does not see the end of the page; increase it",
+                needed=len(prompt) + len(tree.nodes_m2),
             )
         ids = self._space.pack(np.add(prompt[:room], 1), np.array(tokens), *tree)
         return observation | {"instruction": ids}
