@@ -25,34 +25,27 @@ UNIFORM_MARGIN_NATS = 1e-4
 
 
 def cross_entropy(
-    logits_btv: Float[Array, "b t v"],
+    logits_btv: Float[Array, "_ _ _"],
     targets_bt: Int[Array, "b t"],
     by_hand: bool = False,
+    axis: int = -1,
 ) -> tuple[Float[Array, "b t"], Float[Array, "b t"]]:
     """Returns each token's negative log-likelihood in nats, and its log-partition.
 
     With `by_hand` (manual collectives under `shard_map`), the logits are this device's
-    shard of the vocabulary.
+    shard of the vocabulary. If that is not sharded, it may be along another `axis`.
     """
     if by_hand:
         log_z_bt = collectives.log_partition(logits_btv)
-        return log_z_bt - collectives.gather_target_logits(
-            logits_btv, targets_bt
-        ), log_z_bt
+        target_bt = collectives.gather_target_logits(logits_btv, targets_bt)
+        return log_z_bt - target_bt, log_z_bt
+    log_z_bt = jax.nn.logsumexp(logits_btv, axis=axis)
     if not _gather_aborts_partitioner():
-        return _cross_entropy_along(logits_btv, targets_bt, -1)
-    log_z_bt = jax.nn.logsumexp(logits_btv, axis=-1)
+        indices = jnp.expand_dims(targets_bt, axis)
+        target_bt = jnp.take_along_axis(logits_btv, indices, axis).squeeze(axis)
+        return log_z_bt - target_bt, log_z_bt
     one_hot_btv = targets_bt[..., None] == jnp.arange(logits_btv.shape[-1])[None, None]
     return log_z_bt - jnp.sum(jnp.where(one_hot_btv, logits_btv, 0), axis=-1), log_z_bt
-
-
-def _cross_entropy_along(
-    logits: Array, targets_bt: Array, axis: int
-) -> tuple[Array, Array]:
-    """Computes `cross_entropy` for logits with the vocabulary along `axis`."""
-    log_z_bt = jax.nn.logsumexp(logits, axis=axis)
-    target = jnp.take_along_axis(logits, jnp.expand_dims(targets_bt, axis), axis=axis)
-    return log_z_bt - target.squeeze(axis), log_z_bt
 
 
 def _gather_aborts_partitioner() -> bool:
@@ -142,14 +135,6 @@ def _run_model(
     return _Outputs((x_btd, head), apply.model), routing
 
 
-def _compute_nll(
-    logits: Array, targets_bt: Array, axis: int, manual: bool
-) -> tuple[Array, Array]:
-    if axis == -1:
-        return cross_entropy(logits, targets_bt, manual)
-    return _cross_entropy_along(logits, targets_bt, axis)
-
-
 def summed_loss(
     params: optax.Params,
     batch_bt: Batch,
@@ -176,7 +161,7 @@ def summed_loss(
     inputs_bt, targets_bt, mask_bt, segments_bt = jax.tree.map(jnp.asarray, batch_bt)
 
     def sum_losses(logits, targets_bt, mask_bt, axis=-1):
-        nll_bt, log_z_bt = _compute_nll(logits, targets_bt, axis, by_hand)
+        nll_bt, log_z_bt = cross_entropy(logits, targets_bt, by_hand, axis)
         nll = jnp.sum(mask_bt * nll_bt)
         # The softmax ignores a shift of all logits, and the z-loss keeps that from
         # drifting. The reported loss omits it.
@@ -223,7 +208,7 @@ def _sum_dpo_loss(
     margin_bt = beta * (log_odds_bt - targets.reference)
 
     def sum_losses(logits, targets_bt, weights_bt, axis=-1):
-        nll_bt, _ = _compute_nll(logits, targets_bt, axis, manual)
+        nll_bt, _ = cross_entropy(logits, targets_bt, manual, axis)
         return jnp.sum(weights_bt * nll_bt), ()
 
     weights_bt = mask_bt * beta * jax.nn.sigmoid(-margin_bt)
@@ -250,7 +235,7 @@ def _sum_log_odds(
     slots_bt = numbers_bt + length * jnp.arange(rows)[:, None]
 
     def sum_by_pair(logits, labels_bt2, mask_bt, axis=-1):
-        nll_bt, _ = _compute_nll(logits, labels_bt2[..., 0], axis, manual)
+        nll_bt, _ = cross_entropy(logits, labels_bt2[..., 0], manual, axis)
         sums = jnp.zeros(rows * length).at[labels_bt2[..., 1]].add(-mask_bt * nll_bt)
         return sums.sum(), (sums,)
 

@@ -26,7 +26,7 @@ import numpy as np
 
 from jaxlab.data import prefixes
 from jaxlab.data.encode import IN_LOSS
-from jaxlab.data.packing import Overlong, Packing, find_spans, pack, token_offsets
+from jaxlab.data.packing import Overlong, Packing, find_spans
 from jaxlab.data.sharded_array import ShardedArray, TokenArray
 from jaxlab.data.shuffle import ShuffledText, shuffle_packing
 from jaxlab.data.token_files import MixedCorpus, Tokens
@@ -73,8 +73,8 @@ class _Epochs(NamedTuple):
     """The training sequences of one corpus, of which each epoch has `size`."""
 
     size: int
-    arrange: Callable[[int], _Sequences]
-    """Returns an epoch's sequences, given its seed."""
+    arrange: Callable[[Any], _Sequences]
+    """Returns an epoch's sequences, given its seed; None: packed ones unshuffled."""
 
 
 def train_batches(
@@ -394,7 +394,7 @@ def _index_epochs(
 ) -> _Epochs:
     length, eos, overlong, _ = form
     if shuffle and flags is not None:
-        epochs = _index_shuffled_packs(form, tokens, flags)
+        epochs = _index_packs(form, tokens, flags)
     else:
         sequences = _index_sequences(form, tokens, flags, pad_last)
         epochs = _Epochs(sequences.size, lambda seed: sequences)
@@ -405,28 +405,16 @@ def _index_epochs(
     return epochs
 
 
-def _index_shuffled_packs(
-    form: _Format, tokens: TokenArray, flags: TokenArray
-) -> _Epochs:
-    packing, gather = _pack(form, tokens, flags)
+def _index_packs(form: _Format, tokens: TokenArray, flags: TokenArray) -> _Epochs:
+    length, _, overlong, share = form
+    examples, packing = prefixes.pack_examples(tokens, flags, length, overlong, share)
 
-    def arrange(seed: int) -> _Sequences:
-        shuffled = shuffle_packing(packing, seed)
-        return _Sequences(packing.sequences, partial(gather, shuffled))
+    def arrange(seed: int | None) -> _Sequences:
+        arranged = packing if seed is None else shuffle_packing(packing, seed)
+        gather = partial(_gather_packed, form, examples, flags, arranged)
+        return _Sequences(packing.sequences, gather)
 
     return _Epochs(packing.sequences, arrange)
-
-
-def _pack(
-    form: _Format, tokens: TokenArray, flags: TokenArray
-) -> tuple[Packing, Callable[[Packing, np.ndarray], Batch]]:
-    """Returns the packing of conversations or pairs, and the function to gather it."""
-    length, eos, overlong, share = form
-    if not (share or prefixes.has_pairs(flags)):
-        gather = partial(_gather_packed, tokens, flags, eos is not None)
-        return pack(flags, length, overlong), gather
-    examples, packing = prefixes.pack_examples(tokens, flags, length, overlong, share)
-    return packing, partial(_gather_examples, examples, flags[:], share)
 
 
 def _index_shuffled_text(
@@ -464,8 +452,7 @@ def _index_sequences(
     form: _Format, tokens: TokenArray, flags: TokenArray | None, pad_last: bool
 ) -> _Sequences:
     if flags is not None:
-        packing, gather = _pack(form, tokens, flags)
-        return _Sequences(packing.sequences, partial(gather, packing))
+        return _index_packs(form, tokens, flags).arrange(None)
     targets = len(tokens) - 1
     count = -(-targets // form.length) if pad_last else targets // form.length
     return _Sequences(count, partial(_gather_text, tokens, form.length, form.eos))
@@ -522,50 +509,29 @@ def _gather_text(
 
 
 def _gather_packed(
-    tokens: TokenArray,
-    flags: TokenArray,
-    with_segments: bool,
-    packing: Packing,
-    sequences_ab: np.ndarray,
-) -> Batch:
-    """Gathers sequences of packed conversations."""
-    offsets, segments = token_offsets(packing, sequences_ab.ravel())
-    valid = segments > 0
-    used = offsets[valid]
-    inputs = np.zeros(valid.shape, np.int32)
-    targets = np.zeros(valid.shape, np.int32)
-    inputs[valid], targets[valid] = tokens[np.stack([used, used + 1])]
-    mask = np.zeros(valid.shape, np.float32)
-    mask[valid] = flags[used + 1] & IN_LOSS > 0
-    shape_abt = (*sequences_ab.shape, packing.length)
-    return Batch(
-        inputs.reshape(shape_abt),
-        targets.reshape(shape_abt),
-        mask.reshape(shape_abt),
-        segments.reshape(shape_abt) if with_segments else None,
-    )
-
-
-def _gather_examples(
+    form: _Format,
     examples: prefixes.Examples,
-    flags: np.ndarray,
-    share: bool,
+    flags: TokenArray,
     packing: Packing,
     sequences_ab: np.ndarray,
 ) -> Batch:
-    """Gathers sequences of pairs, or of conversations that share prefixes."""
+    """Gathers sequences of packed conversations or pairs."""
     sequences = sequences_ab.ravel().tolist()
     layouts = [prefixes.lay_out(examples, packing, i) for i in sequences]
     shape_abt = (*sequences_ab.shape, packing.length)
     offsets, indices, rows, tree = _join(layouts, lambda x: np.reshape(x, shape_abt))
     valid = rows > 0
-    inputs = examples.ids[offsets].astype(np.int32) * valid
-    targets = examples.ids[offsets + 1].astype(np.int32) * valid
-    mask = ((flags[offsets + 1] & IN_LOSS > 0) & valid).astype(np.float32)
+    used = offsets[valid]
+    inputs = np.zeros(shape_abt, np.int32)
+    targets = np.zeros(shape_abt, np.int32)
+    inputs[valid], targets[valid] = examples.ids[np.stack([used, used + 1])]
+    mask = np.zeros(shape_abt, np.float32)
+    mask[valid] = flags[used + 1] & IN_LOSS > 0
     if examples.starts_nr.shape[1] == 2:
         mask[valid & (rows % 2 == 0)] *= -1
         targets = PairTargets(targets, indices, np.zeros_like(mask))
-    return Batch(inputs, targets, mask, tree if share else rows)
+    segments = None if form.eos is None else rows
+    return Batch(inputs, targets, mask, tree if form.share_prefixes else segments)
 
 
 def _read_rows(

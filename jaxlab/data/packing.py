@@ -190,28 +190,6 @@ def measure_lost_fraction(flags: TokenArray, length: int) -> float:
     return lost / max(int((spans.loss_stops - spans.loss_starts).sum()), 1)
 
 
-def token_offsets(
-    packing: Packing, sequences: np.ndarray
-) -> tuple[np.ndarray, np.ndarray]:
-    """Returns the token-file offsets and segment ids of the given sequences.
-
-    Offsets are int64 [rows, length]. Segment ids are int32 of that shape, count from 1,
-    and are 0 for padding. Indices past the last sequence give only padding.
-    """
-    offsets = np.zeros((len(sequences), packing.length), np.int64)
-    segments = np.zeros(offsets.shape, np.int32)
-    for row, sequence in enumerate(sequences.tolist()):
-        if sequence < packing.sequences:
-            chunks = slice(*packing.bounds[sequence : sequence + 2])
-            starts = packing.starts[chunks]
-            sizes = packing.sizes[chunks]
-            ends = sizes.cumsum()
-            used = np.arange(ends[-1])
-            offsets[row, : len(used)] = used + np.repeat(starts - ends + sizes, sizes)
-            segments[row, : len(used)] = np.repeat(np.arange(len(sizes)) + 1, sizes)
-    return offsets, segments
-
-
 def find_spans(flags: TokenArray) -> Spans:
     """Scans flags in bounded memory; offset 0 starts a document whatever its flag."""
     return _scan_once(flags) if isinstance(flags, ShardedArray) else _scan(flags)

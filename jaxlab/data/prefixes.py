@@ -41,7 +41,7 @@ class PrefixTree(NamedTuple):
 class Examples(NamedTuple):
     """The examples of a token file, in its order."""
 
-    ids: np.ndarray
+    ids: TokenArray
     starts_nr: np.ndarray
     """The offset of each row's first input."""
     sizes_nr: np.ndarray
@@ -63,7 +63,7 @@ class Examples(NamedTuple):
         """Returns the number of ids with which two prompts begin alike."""
         size = min(len(first), len(second))
         difference = int.from_bytes(first[:size]) ^ int.from_bytes(second[:size])
-        return (8 * size - difference.bit_length()) // (8 * self.ids.itemsize)
+        return (8 * size - difference.bit_length()) // (8 * self.ids.dtype.itemsize)
 
 
 class Layout(NamedTuple):
@@ -103,19 +103,19 @@ def index_pairs(tokens: TokenArray, flags: TokenArray, share: bool) -> Examples:
 def pack_examples(
     tokens: TokenArray, flags: TokenArray, length: int, overlong: Overlong, share: bool
 ) -> tuple[Examples, Packing]:
-    """Packs preference pairs, or conversations with shared prefixes.
+    """Packs the conversations or pairs of a token file, which may `share` prefixes.
 
-    Args:
-        tokens: the ids of a token file.
-        flags: its flags.
-        length: the sequence length.
-        overlong: as in `packing.pack`; a pair that does not fit is always dropped.
-        share: whether pairs share their prompts; conversations always do.
+    A pair that does not fit into a sequence is dropped, whatever `overlong` is.
     """
     if has_pairs(flags):
         examples = index_pairs(tokens, flags, share)
         kept = np.flatnonzero(examples.positions_n <= length)
         counts = {"dropped_pairs": len(examples.prompts_n) - len(kept)}
+    elif not share:
+        packed = packing.pack(flags, length, overlong)
+        order_n1 = np.argsort(packed.starts)[:, None]
+        chunks = packed.starts[order_n1], packed.sizes[order_n1]
+        return Examples(tokens, *chunks, np.zeros_like(packed.starts)), packed
     else:
         starts, sizes, counts = packing.select_chunks(flags, length, overlong)
         prompts = _measure_prompts(flags, starts, sizes)

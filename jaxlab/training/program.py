@@ -43,7 +43,8 @@ from jaxlab.training.inputs import checks
 from jaxlab.training.state_plan import StatePlan, plan_state
 
 CPU_MICRO_BATCH_TOKENS = 1024
-"""Tokens that one CPU device computes at a time: more take memory and are no faster."""
+"""Tokens that one CPU device computes at a time: more take memory and are no faster.
+With fewer, a scan copies each layer's weights out of their stack too often."""
 BALANCE_LOSS = 0.01
 """The Switch Transformer's coefficient of the load balancing loss."""
 _UNSET: Any = None
@@ -297,7 +298,4 @@ def micro_batch_tokens(run: config.Run, mesh: Mesh) -> int | None:
     # In a user's own model, the sequences of a batch may interact.
     splits = isinstance(run.model, config.GPT) and mesh.size == 1
     on_cpu = mesh.devices.flat[0].platform == "cpu"
-    if not (splits and on_cpu):
-        return None
-    # Each micro-batch adds to the entire gradient, which is small with LoRA.
-    return CPU_MICRO_BATCH_TOKENS // (2 if run.lora.rank else 1)
+    return CPU_MICRO_BATCH_TOKENS if splits and on_cpu else None

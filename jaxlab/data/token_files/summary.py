@@ -6,10 +6,9 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from jaxlab.data.packing import Overlong, Packing, find_spans, pack
+from jaxlab.data.packing import Overlong, find_spans
 from jaxlab.data.prefixes import has_pairs, pack_examples
 from jaxlab.data.report import Report, format_example
-from jaxlab.data.sharded_array import TokenArray
 from jaxlab.data.token_files.folder import Tokens
 from jaxlab.errors import UserError
 
@@ -102,15 +101,11 @@ def _describe_loss_mask(tokens: Tokens) -> Iterator[str]:
 def _describe_packing(
     tokens: Tokens, length: int, overlong: Overlong, share: bool
 ) -> Iterator[str]:
-    def pack_split(ids: TokenArray, flags: TokenArray, is_training: bool) -> Packing:
-        if has_pairs(flags) or (share and is_training):
-            return pack_examples(ids, flags, length, overlong, share)[1]
-        return pack(flags, length, overlong)
-
     if (flags := tokens.flags("train")) is not None:
-        yield str(pack_split(tokens.train, flags, is_training=True))
+        yield str(pack_examples(tokens.train, flags, length, overlong, share)[1])
     if (flags := tokens.flags("eval")) is not None and len(flags):
-        packing = pack_split(tokens.eval, flags, is_training=False)
+        share = share and has_pairs(flags)
+        _, packing = pack_examples(tokens.eval, flags, length, overlong, share)
         if packing.dropped_pairs or (packing.sequences and packing.lost_targets):
             yield f"held out: {packing}"
         elif not packing.sequences:

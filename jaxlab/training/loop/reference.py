@@ -59,31 +59,29 @@ class Reference:
         path = out / FOLDER / f"{split}-{self._key}.npy"
         flags: Any = tokens.flags(split)
         log_odds = _load(path, len(find_spans(flags).document_starts))
+        stored = log_odds.copy()
         last_save = time.monotonic()
-        is_saved = True
-        for number in range(len(batches)):
-            is_saved &= not self._fill(log_odds, batches[number])
-            is_due = time.monotonic() - last_save > SAVE_INTERVAL_S
-            if not is_saved and (is_due or number == len(batches) - 1):
-                _save(path, log_odds)
-                logger.info(f"reference {split}: {number + 1}/{len(batches)} batches")
+        for number, batch in enumerate(batches, 1):
+            self._fill(log_odds, batch)
+            if number == len(batches) or time.monotonic() > last_save + SAVE_INTERVAL_S:
+                if not np.array_equal(log_odds, stored, equal_nan=True):
+                    _save(path, log_odds)
+                    logger.info(f"reference {split}: {number}/{len(batches)} batches")
                 last_save = time.monotonic()
-                is_saved = True
         return log_odds
 
-    def _fill(self, log_odds: np.ndarray, batch: Batch) -> bool:
-        """Scores a batch if it has pairs without a result; returns whether it had."""
+    def _fill(self, log_odds: np.ndarray, batch: Batch) -> None:
+        """Scores a batch, if it has pairs without a result."""
         pairs_abt = batch.targets_abt.pairs
         is_new_abt = (pairs_abt >= 0) & np.isnan(log_odds[pairs_abt])
         if not is_new_abt.any():
-            return False
+            return
         mesh = self._program.mesh
         rows = pairs_abt.shape[1]
         local = local_rows(mesh, rows)
         batch = put_batch(mesh, jax.tree.map(lambda x: x[:, local], batch), rows, local)
         scores_abt = np.asarray(self._score(self._get_weights(), batch))
         log_odds[pairs_abt[is_new_abt]] = scores_abt[is_new_abt]
-        return True
 
 
 def attach_reference(log_odds: np.ndarray, batch: Batch) -> Batch:
