@@ -141,7 +141,7 @@ def train_jaxlab(options: Options) -> float:
 
     def log(line: str) -> None:
         print(line, file=sys.stderr)
-        times[line.partition(" ")[0]] = time.monotonic()
+        times[line.partition(":")[0]] = time.monotonic()
 
     def callback(step: int, state: Any, metrics: Any) -> None:
         jax.block_until_ready(state)
@@ -152,8 +152,8 @@ def train_jaxlab(options: Options) -> float:
     logged = [*map(json.loads, Path("run/metrics.jsonl").read_text().splitlines())]
     epochs_per_step = next(x["train/epoch"] for x in logged if "train/epoch" in x)
     step_seconds = (times[steps] - times[1]) / (steps - 1)
-    # The banner's last line begins with "state".
-    reference_seconds = times.get("reference", times["state"]) - times["state"]
+    # The held-out pairs come first, and compile the function.
+    reference_seconds = times.get("reference train", 0) - times.get("reference eval", 0)
     return step_seconds / epochs_per_step + reference_seconds
 
 
@@ -274,7 +274,8 @@ def measure(options: Options, folder: Path) -> dict[str, Any]:
     """Measures all arms in interleaved rounds."""
     from jaxlab.data import hub
 
-    hub.resolve(options.model, files=hub.WEIGHTS)  # downloads are not timed
+    # Downloads are not timed.
+    hub.resolve(options.model, files=hub.CONFIG + hub.TOKENIZER + hub.WEIGHTS)
     lines = [json.dumps(row) + "\n" for row in read_rows(options)]
     (folder / "others.jsonl").write_text("".join(lines[:HELD_OUT_ROWS]))
     (folder / "rows.jsonl").write_text("".join(lines[HELD_OUT_ROWS:]))
