@@ -41,6 +41,10 @@ shutil.copytree(run.init.path, target)
 for file in Path(target).glob("*.safetensors"):
     tensors = load_file(file)
     for name in tensors.keys() & updates.keys():
-        tensors[name] = (tensors[name] + updates.pop(name)).astype(tensors[name].dtype)
+        tensors[name] = tensors[name].astype(np.float32) + updates.pop(name)
     save_file(tensors, file, metadata={"format": "pt"})
 assert not updates, f"the base model lacks {sorted(updates)}"
+
+# Loading the sums as bfloat16 would round away much of the update.
+settings = Path(target, "config.json")
+settings.write_text(settings.read_text().replace('"bfloat16"', '"float32"'))

@@ -81,7 +81,8 @@ def write_base(folder):
     )
     torch.manual_seed(0)
     sizes = transformers.Gemma4Config(text_config=text)
-    transformers.Gemma4ForConditionalGeneration(sizes).save_pretrained(folder)
+    model = transformers.Gemma4ForConditionalGeneration(sizes)
+    model.to(torch.bfloat16).save_pretrained(folder)
     llama_3(folder)
     # Tunix also loads the weights that the layers with shared keys do not use.
     tensors = load_file(folder / "model.safetensors")
@@ -91,10 +92,12 @@ def write_base(folder):
     save_file(tensors, folder / "model.safetensors", metadata={"format": "pt"})
 
 
-def compute_reference(folder, tokens):
+def compute_reference(folder, tokens, dtype):
     import transformers
 
-    model = transformers.Gemma4ForConditionalGeneration.from_pretrained(folder)
+    model = transformers.Gemma4ForConditionalGeneration.from_pretrained(
+        folder, dtype=dtype
+    )
     return torch_logits(model, tokens)
 
 
@@ -117,14 +120,14 @@ def test_gemma_4_matches_transformers_before_and_after_lora(
     tokens = np.random.default_rng(0).integers(VOCAB, size=(2, 12))
     halves = np.repeat([[0, 1]] * 2, 6, axis=1)
 
-    def check_logits(weights, folder):
+    def check_logits(weights, folder, dtype="auto"):
         """Compares two packed documents with each of them alone."""
         logits = apply(jax.device_get(weights), tokens, halves).reshape(4, 6, VOCAB)
-        expected = compute_reference(folder, tokens.reshape(4, 6))
+        expected = compute_reference(folder, tokens.reshape(4, 6), dtype)
         np.testing.assert_allclose(logits, expected, atol=1e-4)
         return expected
 
-    before = check_logits(run.model.load_weights("gemma-4"), "gemma-4")
+    before = check_logits(run.model.load_weights("gemma-4"), "gemma-4", "float32")
 
     state = train(dataclasses.replace(run, log_every=1), None)
     matrix = state.frozen["layers"][0]["mlp"]["up_proj"]["kernel"]
