@@ -114,7 +114,8 @@ class _Outputs(NamedTuple):
         def cpu_loss_fn(x_btd, head, targets_bt, mask_bt):
             return sum_losses(vocab_major(x_btd, head), targets_bt, mask_bt, axis=0)
 
-        operands = *self.values, targets_bt, mask_bt, vocab_major and cpu_loss_fn
+        x_btd, head = self.values
+        operands = x_btd, head, targets_bt, mask_bt, vocab_major and cpu_loss_fn
         return chunked_loss.sum_in_chunks(self.model.logits, sum_losses, *operands)
 
 
@@ -221,7 +222,7 @@ def _sum_dpo_loss(
 
 def compute_log_odds(params: optax.Params, batch_bt: Batch, *, apply: Apply) -> Array:
     """Returns `log p(chosen) - log p(rejected)` of the pair at each position."""
-    inputs_bt, targets, mask_bt, segments_bt = batch_bt
+    inputs_bt, targets, mask_bt, segments_bt = jax.tree.map(jnp.asarray, batch_bt)
     outputs, _ = _run_model(apply, params, inputs_bt, segments_bt, is_routed=False)
     return _sum_log_odds(outputs, targets, mask_bt, manual=False)
 

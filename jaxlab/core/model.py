@@ -185,12 +185,9 @@ def check_segments(apply: Apply, name: str) -> None:
 def document_end(run: Any, model: Model, tokens: Tokens) -> int | None:
     """Returns the token at which documents are isolated; None if they are not.
 
-    Conversations are always isolated, if the model supports it, and then so are the
-    other corpora of their mixture.
+    Conversations are always isolated, if the model supports it.
     """
-    corpora = [tokens, *(other.tokens for other in tokens.mix)]
-    is_chat = any(corpus.flags("train") is not None for corpus in corpora)
-    is_chat = is_chat and takes_segments(model.apply)
+    is_chat = tokens.flags("train") is not None and takes_segments(model.apply)
     return tokens.tokenizer.eos if run.data.isolate_documents or is_chat else None
 
 

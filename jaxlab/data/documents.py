@@ -184,7 +184,7 @@ def _convert_record(
         if _is_pair(row, mapping, notes):
             pair = preferences.parse_pair(row, mapping, notes)
             render = partial(_render_conversation, options)
-            return pair and [*preferences.render_pair(pair, render, notes)]
+            return [*preferences.render_pair(pair, render, notes)] if pair else None
         messages = layouts.parse_conversation(row, mapping, notes)
         if messages is not None:
             if field != "text":

@@ -12,7 +12,7 @@ from jaxlab.models.hf.base_model import BaseModel
 from jaxlab.redaction import redact_tree
 from jaxlab.storage import AnyPath
 from jaxlab.training.inputs.provenance import Input, read_provenance
-from jaxlab.training.loop import reference
+from jaxlab.training.loop.reference import locate_reference
 
 SETTINGS = ("steps", "epochs", "batch_size", "seq_len", "seed", "optimizer")
 SCORES = {"eval/loss": "Held-out loss", "eval/accuracy": "Held-out accuracy"}
@@ -24,7 +24,7 @@ def format_card(
     """Returns the card of a step of the run in `folder`."""
     inputs = read_provenance(str(folder))
     corpus = inputs.corpus if inputs else Input()
-    is_dpo = (folder / reference.FOLDER).is_dir()
+    is_dpo = locate_reference(folder, corpus).is_dir()
     metadata: dict[str, Any] = {
         "library_name": "peft" if is_adapter else "transformers",
         "pipeline_tag": "text-generation",

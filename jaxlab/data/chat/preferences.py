@@ -51,7 +51,7 @@ def parse_pair(
     others = {k: v for k, v in columns.items() if k not in ("chosen", "rejected")}
     others["response"] = "chosen"
     has_prompt = parse_conversation(context | {"chosen": ""}, others) is not None
-    if (implicit := _split_prompt(*answers, has_prompt)) is not None:
+    if (implicit := _split_prompt(answers, has_prompt)) is not None:
         prompt, *answers = implicit
         context = {k: v for k, v in context.items() if fold_name(k) != "prompt"}
         context["prompt"] = prompt
@@ -72,8 +72,9 @@ def parse_pair(
     return pair
 
 
-def _split_prompt(chosen: Any, rejected: Any, has_prompt: bool) -> list[Any] | None:
+def _split_prompt(answers: list[Any], has_prompt: bool) -> list[Any] | None:
     """Returns the prompt and the rest of each answer, if the answers contain it."""
+    chosen, rejected = answers
     turns = [as_turns(chosen), as_turns(rejected)]
     if None not in turns:
         first, second = (normalize_messages(x, []) for x in turns)

@@ -7,12 +7,11 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jaxlab.core.model import document_end
 from jaxlab.core.state import device_bytes
 from jaxlab.data import Batch, PairTargets, PrefixTree, Tokens
 from jaxlab.errors import is_out_of_memory
 from jaxlab.parallel.host_batch import batch_sharding
-from jaxlab.training.inputs.rows import has_pairs, shares_prefixes
+from jaxlab.training.inputs.rows import find_document_end, has_pairs, shares_prefixes
 from jaxlab.training.program import Program
 
 Compile = Callable[[Any, tuple[Any, ...]], jax.stages.Compiled]
@@ -47,7 +46,7 @@ def abstract_batch(program: Program, tokens: Tokens | None = None) -> Batch:
     weights: Any = jax.ShapeDtypeStruct(shape, np.float32, sharding=sharding)
     if tokens is None:
         return Batch(ids, ids, weights, ids if run.data.isolate_documents else None)
-    segments = None if document_end(run, program.model, tokens) is None else ids
+    segments = None if find_document_end(run, program.model, tokens) is None else ids
     if shares_prefixes(run, tokens):
         segments = PrefixTree(ids, ids)
     targets = PairTargets(ids, ids, weights) if has_pairs(tokens) else ids

@@ -5,7 +5,7 @@ import dataclasses
 import jax
 
 from jaxlab import config, data
-from jaxlab.core.model import build_model, takes_segments
+from jaxlab.core.model import Model, build_model, document_end, takes_segments
 from jaxlab.data import prefixes
 from jaxlab.errors import ConfigError
 from jaxlab.optimizers import get_inner, replace_inner
@@ -31,6 +31,13 @@ def shares_prefixes(run: config.Run, tokens: data.Tokens) -> bool:
     is_small = sum(len(corpus.train) for corpus in corpora) <= MAX_SHARED_TOKENS
     is_possible = is_built_in and are_packed and (is_small or has_pairs(tokens))
     return run.data.share_prefixes and is_possible
+
+
+def find_document_end(run: config.Run, model: Model, tokens: data.Tokens) -> int | None:
+    """Returns `document_end`; if one corpus of a mixture is isolated, all are."""
+    corpora = [tokens, *(other.tokens for other in tokens.mix)]
+    ends = [document_end(run, model, corpus) for corpus in corpora]
+    return next((end for end in ends if end is not None), None)
 
 
 def count_sequences(

@@ -8,10 +8,14 @@ from typing import Any
 import numpy as np
 
 from jaxlab import data
-from jaxlab.core.model import document_end
 from jaxlab.parallel.host_batch import local_rows, put_batch
 from jaxlab.training.inputs.held_out import select_held_out
-from jaxlab.training.inputs.rows import count_sequences, has_pairs, shares_prefixes
+from jaxlab.training.inputs.rows import (
+    count_sequences,
+    find_document_end,
+    has_pairs,
+    shares_prefixes,
+)
 from jaxlab.training.loop.reference import Reference, attach_reference
 from jaxlab.training.program import Program
 
@@ -61,7 +65,7 @@ def _index_training(
         seed=run.seed,
         rows=rows,
         accumulate=run.grad_accum_steps,
-        eos=document_end(run, program.model, tokens),
+        eos=find_document_end(run, program.model, tokens),
         offset=offset,
         flags=tokens.flags("train"),
         overlong=run.data.overlong,
@@ -97,7 +101,7 @@ def open_held_out(
         corpus.eval,
         length=run.seq_len,
         batch=rows,
-        eos=document_end(run, program.model, tokens),
+        eos=find_document_end(run, program.model, tokens),
         max_sequences=program.eval_sequences or None,
         flags=corpus.flags("eval"),
         overlong=run.data.overlong,

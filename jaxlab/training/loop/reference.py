@@ -25,13 +25,17 @@ from jaxlab.data.token_files.folder import hash_json
 from jaxlab.parallel.host_batch import local_rows, put_batch
 from jaxlab.parallel.multihost import broadcast_bytes
 from jaxlab.system import logs
-from jaxlab.training.inputs.provenance import Provenance
+from jaxlab.training.inputs.provenance import Input, Provenance
 from jaxlab.training.program import Program, micro_batch_tokens
 
 logger = logs.get_logger(__name__)
 
-FOLDER = "reference"
 SAVE_INTERVAL_S = 30.0
+
+
+def locate_reference(out: storage.AnyPath, corpus: Input) -> storage.AnyPath:
+    """Returns the folder that a run has if that corpus consists of pairs."""
+    return out / "reference" / str(corpus.content_hash)
 
 
 class Reference:
@@ -46,7 +50,8 @@ class Reference:
         self._get_weights = cache(lambda: program.weights(get_base()))
         model = config.to_json((run.model, run.lora, run.trainable, run.frozen_dtype))
         base = inputs.base.content_hash or run.seed, run.init.adapter
-        self._key = hash_json([model, base, inputs.corpus.content_hash])[:16]
+        self._key = hash_json([model, base])[:16]
+        self._folder = locate_reference(storage.as_path(run.out), inputs.corpus)
         replicated = NamedSharding(program.mesh, PartitionSpec())
         self._score = jax.jit(partial(_score, program), out_shardings=replicated)
 
@@ -55,8 +60,7 @@ class Reference:
 
         The dataset `batches` has the rows of all processes.
         """
-        out = storage.as_path(self._program.run.out)
-        path = out / FOLDER / f"{split}-{self._key}.npy"
+        path = self._folder / f"{split}-{self._key}.npy"
         flags: Any = tokens.flags(split)
         log_odds = _load(path, len(find_spans(flags).document_starts))
         stored = log_odds.copy()
@@ -109,5 +113,5 @@ def _save(path: storage.AnyPath, log_odds: np.ndarray) -> None:
     if jax.process_index() == 0:
         buffer = io.BytesIO()
         np.save(buffer, log_odds)
-        path.parent.mkdir(exist_ok=True)
+        path.parent.mkdir(parents=True, exist_ok=True)
         storage.write_bytes(path, buffer.getbuffer())
