@@ -216,6 +216,8 @@ def _is_pair(
         return False
     if "chosen" in mapping:
         return True
+    if "response" in mapping:
+        return False
     messages = layouts.parse_conversation(row, mapping)
     if not messages or messages[-1]["role"] != "assistant":
         return True
