@@ -3,7 +3,7 @@
     make bench BENCH=benchmarks/overlap/calibrate.py
 
 With the CUDA plugin, which embeds XLA's measurements as text, it also repeats the fits
-in `jaxlab.overlap.analysis.calibration`. Those of the collectives need the plugin of
+in `benchmarks.overlap.support.calibration`. Those of the collectives need the plugin of
 jax 0.10.2, since later ones embed that table in binary. See docs/results/overlap.md.
 """
 
@@ -21,9 +21,9 @@ from typing import Any
 import numpy as np
 
 from benchmarks.common.report import print_report
+from benchmarks.overlap.support import calibration, cost_model
+from benchmarks.overlap.support.cost_model import H100
 from jaxlab.cli import run_main
-from jaxlab.overlap.analysis import calibration, cost_model
-from jaxlab.overlap.analysis.cost_model import H100
 from jaxlab.system.flags import parse_options
 
 RATES = calibration.H100

@@ -108,8 +108,8 @@ def run(options: Options) -> dict[str, Any]:
     """Returns the report."""
     import jax
 
+    from benchmarks.overlap.support import cost_model
     from benchmarks.overlap.support.hardware import measure_hardware
-    from jaxlab.overlap.analysis import cost_model
 
     device = jax.devices()[0]
     options = resolve(options, device.platform == "cpu")

@@ -1,10 +1,11 @@
 """Measures the first call of `overlap(step)`, and that of `step`, which compile.
 
-    python -m benchmarks.overlap.first_call > first_call.json     # two minutes
+    python -m benchmarks.overlap.first_call > first_call.json     # three minutes
 
-The step is Adam on the layers of `tracing`, with automatic axes on 8 CPU devices. They
-are unrolled or scanned. Both sides start with JAX's caches empty, and take turns. Times
-are the CPU seconds of all threads, and a ratio is the median of the rounds' ratios.
+The step is Adam on the layers of `tracing`, unrolled or scanned, with automatic or
+explicit axes on 8 CPU devices. Both sides start with JAX's caches empty, and take
+turns. Times are the CPU seconds of all threads, and a ratio is the median of the
+rounds' ratios.
 """
 
 import dataclasses
@@ -61,9 +62,9 @@ def make_arguments(layers: int, is_scanned: bool) -> tuple[Any, ...]:
     return weights, OPTIMIZER.init(weights), x
 
 
-def build_step(is_scanned: bool) -> Callable[..., Any]:
+def build_step(style: str, is_scanned: bool) -> Callable[..., Any]:
     """Returns the jitted training step."""
-    layer = functools.partial(apply_layer, "automatic")
+    layer = functools.partial(apply_layer, style)
 
     def compute_loss(weights: Any, x: jax.Array) -> jax.Array:
         if is_scanned:
@@ -90,12 +91,12 @@ def time_first_call(step: Callable[..., Any], args: tuple[Any, ...]) -> float:
     return time.process_time() - start
 
 
-def measure(is_scanned: bool, options: Options) -> dict[str, Any]:
+def measure(style: str, is_scanned: bool, options: Options) -> dict[str, Any]:
     """Times the first call with and without `overlap`."""
     args = make_arguments(options.layers, is_scanned)
     rounds = []
     for _ in range(options.rounds):
-        step = build_step(is_scanned)
+        step = build_step(style, is_scanned)
         overlapped = overlap(step, policy=Policy(mode="ring"))
         rounds.append((time_first_call(step, args), time_first_call(overlapped, args)))
     return {
@@ -113,9 +114,15 @@ def main(arguments: list[str]) -> None:
     jax.config.update("jax_num_cpu_devices", DEVICES)
     jax.config.update("jax_enable_compilation_cache", False)
     results = dataclasses.asdict(options)
-    with jax.set_mesh(jax.make_mesh((DEVICES,), ("t",), (AxisType.Auto,))):
-        results["unrolled"] = measure(False, options)
-        results["scanned"] = measure(True, options)
+    for style, kind in {
+        "automatic": AxisType.Auto,
+        "explicit": AxisType.Explicit,
+    }.items():
+        with jax.set_mesh(jax.make_mesh((DEVICES,), ("t",), (kind,))):
+            results[style] = {
+                "unrolled": measure(style, False, options),
+                "scanned": measure(style, True, options),
+            }
     print_report(results)
 
 

@@ -16,8 +16,10 @@ goes to stderr, and JSON to stdout. See docs/results/overlap.md.
 The sublayers have 1,024 tokens, width 1,024 and hidden size 8,192. The training step is
 that of `jaxlab train`, with AdamW and 1,024 byte tokens. SmolLM2 has its published
 weights and 384 tokens. A time is that of the slowest process, and a speed-up is the
-median of the rounds' ratios. `--also ring:2 ring:4 bidirectional` shows that neither
-chunks nor a second direction help on CPU.
+median of the rounds' ratios. A profile splits the time between transfers by what runs
+then: the matmuls of rings, other matmuls, copies, or other operations.
+`--also ring:2 ring:4 bidirectional` shows that neither chunks nor a second direction
+help on CPU.
 """
 
 import collections
@@ -30,6 +32,8 @@ import tempfile
 from collections.abc import Iterator
 from statistics import median
 from typing import Any
+
+import numpy as np
 
 from benchmarks.common import namespaces
 from benchmarks.common.machine import median_and_range
@@ -152,6 +156,9 @@ def measure_case(workers: Workers, case: str, options: Options, folder: str) -> 
         if factor == 1:
             for name, arm in ("xla", best), ("overlap", RING):
                 profiles[name] = summarize_profile(workers.call("profile", arm)[0])
+                usage = [workers.call("count_cpu", arm) for _ in range(3)]
+                user, kernel = np.median(np.sum(usage, axis=1), axis=0).round().tolist()
+                profiles[name] |= {"cpu_ms": user, "kernel_cpu_ms": kernel}
     facts = {"xla": baselines[0], "compute_ms": round(compute), "sent_bytes": size}
     return facts | {"error": max(errors), "rates": rows, "profiles": profiles}
 
@@ -172,9 +179,18 @@ def time_rounds(
 
 def summarize_profile(spans: dict[str, list[list[float]]]) -> dict[str, Any]:
     """Returns the time in and between transfers, and the timeline if it is short."""
-    busy = sum(end - start for start, end in spans["transfers"])
-    total = max(end for kind in spans.values() for _, end in kind)
-    totals = {"in_transfers_ms": round(busy), "link_idle_ms": round(total - busy)}
+    # Each moment counts for the first kind of operation that runs in it.
+    edges = np.unique([t for kind in spans.values() for span in kind for t in span])
+    left = np.diff(edges)
+    by_kind = {}
+    for kind, kind_spans in spans.items():
+        runs = np.zeros(len(left), bool)
+        for start, end in kind_spans:
+            runs |= (start <= edges[:-1]) & (edges[:-1] < end)
+        by_kind[kind] = round(left[runs].sum())
+        left[runs] = 0
+    totals: dict[str, Any] = {"in_transfers_ms": by_kind.pop("transfers")}
+    totals["link_idle_ms"] = by_kind | {"nothing": round(left.sum())}
     return totals | (spans if len(spans["transfers"]) < 10 else {})
 
 

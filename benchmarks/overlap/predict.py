@@ -2,21 +2,18 @@
 
     make bench BENCH=benchmarks/overlap/predict.py    # needs the CUDA plugin
 
-Each step is compiled ahead of time, and `schedule_report` times the schedule by rates
+Each step is compiled ahead of time, and `support.timeline` times the schedule by rates
 that are fitted to published measurements. Nothing is run. See docs/results/overlap.md.
 
 - `default`: XLA inserts the collectives, with its default options.
 - `maxtext`: the same program with MaxText's options.
 - `ring`: rings everywhere, with `compiler_options("cuda")`, as in the trainer. Its
   schedule is also timed with permutes by the copy engines.
-- `auto`: mode "auto" of `overlap`. If it keeps XLA's program, as the lowered text
-  shows, this repeats `maxtext`.
 """
 
 import dataclasses
 import inspect
 import json
-import re
 import sys
 from collections.abc import Callable
 from functools import partial
@@ -27,6 +24,8 @@ import jax
 from benchmarks.common.report import print_report
 from benchmarks.overlap.calibrate import H100_COPY_ENGINES
 from benchmarks.overlap.schedule import GPU
+from benchmarks.overlap.support.cost_model import H100
+from benchmarks.overlap.support.timeline import predict_time
 from jaxlab import config
 from jaxlab.cli import run_main
 from jaxlab.commands import overlap as command
@@ -80,7 +79,6 @@ def build_layers_step(
     from jax import lax
 
     from jaxlab import overlap
-    from jaxlab.overlap.analysis.cost_model import H100
 
     layers, kv_heads, head_dim = 4, 8, 128
     mesh = overlap.target_mesh(GPU, {"f": 8 // tensor, "t": tensor})
@@ -126,8 +124,7 @@ def build_layers_step(
         y = lax.scan(body, constrain(x, *stream), params)[0]
         return jnp.mean(y.astype(jnp.float32) ** 2)
 
-    form = "auto" if mode == "auto" else "ring"
-    policy = overlap.Policy(form, save_gathered=True, hardware=H100)
+    policy = overlap.Policy("ring", save_gathered=True)
     objective = overlap.overlap(loss, policy=policy) if mode != "off" else loss
 
     def step(params, x):
@@ -152,7 +149,6 @@ def build_mlp_step(mode: str) -> Step:
     import jax.numpy as jnp
 
     from jaxlab import overlap
-    from jaxlab.overlap.analysis.cost_model import H100
 
     tokens, width, hidden = 8192, 8192, 28672
     mesh = overlap.target_mesh(GPU, {"t": 8})
@@ -170,7 +166,7 @@ def build_mlp_step(mode: str) -> Step:
     jit = partial(jax.jit, in_shardings=shardings, out_shardings=(None, shardings))
     step = jax.value_and_grad(loss, (0, 1, 2))
     if mode != "off":
-        policy = overlap.Policy("auto" if mode == "auto" else "ring", hardware=H100)
+        policy = overlap.Policy("ring")
         step = overlap.overlap(jit(step), policy=policy)
     shapes = (tokens, width), (width, hidden), (hidden, width)
     avals = tuple(jax.ShapeDtypeStruct(shape, jnp.bfloat16) for shape in shapes)
@@ -198,7 +194,7 @@ CASES: dict[str, Callable[[str], Step]] = {
         build_trainer_step, "gpt_124m --mesh.data 2 --mesh.tensor 4 --model.scan"
     ),
 }
-MODES = {"default": "off", "maxtext": "off", "ring": "ring-saved", "auto": "auto"}
+MODES = {"default": "off", "maxtext": "off", "ring": "ring-saved"}
 COLUMNS = tuple(MODES)
 
 
@@ -215,23 +211,19 @@ def predict_case(case: str, columns: tuple[str, ...]) -> dict[str, dict[str, Any
     from jaxlab.overlap import compiler_options
     from jaxlab.overlap._compat import absent_gpu_options, assume_cudnn
 
-    row, programs = {}, {}
+    row = {}
     for column in columns:
         with assume_cudnn(H100_CAPABILITY):
             step, avals, mesh = CASES[case](MODES[column])
             with jax.set_mesh(mesh):
                 lowered = step.lower(*avals)
-        # Calls to cuDNN contain the address of a partitioning callback.
-        text = re.sub(r'backend_config = "\d+"', "", lowered.as_text())
-        programs[column] = text
-        if column == "auto" and text == programs.get("maxtext"):
-            row[column] = row["maxtext"] | {"keeps_xlas_program": True}
-            continue
         options = {} if column == "default" else maxtext_options("gpu")
         if MODES[column] != "off":
             options = compiler_options(GPU)
         options = options | absent_gpu_options() | COMPILE_ONLY
-        with assume_cudnn(H100_CAPABILITY):  # that callback lowers the calls again
+        with assume_cudnn(
+            H100_CAPABILITY
+        ):  # the partitioner lowers cuDNN's calls again
             row[column] = summarize(lowered.compile(options))
         print(case, column, json.dumps(row[column]), file=sys.stderr, flush=True)
     return row
@@ -242,13 +234,14 @@ def summarize(compiled: Any) -> dict[str, Any]:
     from jaxlab.overlap import schedule_report
 
     report = schedule_report(compiled)
-    assert report.seconds and report.exposed_seconds and report.temporary_bytes
-    by_copies = schedule_report(compiled, H100_COPY_ENGINES).seconds or 0
+    assert report.temporary_bytes
+    predicted = predict_time(compiled, H100)
+    by_copies = predict_time(compiled, H100_COPY_ENGINES).seconds
     return {
-        "predicted_ms": round(report.seconds * 1e3, 2),
+        "predicted_ms": round(predicted.seconds * 1e3, 2),
         "predicted_ms_with_copy_engines": round(by_copies * 1e3, 2),
-        "model_error": report.error,
-        "predicted_exposed_ms": round(report.exposed_seconds * 1e3, 2),
+        "model_error": H100.error,
+        "predicted_exposed_ms": round(predicted.exposed_seconds * 1e3, 2),
         "sent_gib": round(report.sent_bytes / 2**30, 2),
         "temporary_gib": round(report.temporary_bytes / 2**30, 2),
         "matmuls": report.n_dots,

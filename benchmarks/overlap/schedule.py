@@ -93,6 +93,7 @@ def compile_case(target: str, form: str, flags: str, sizes: list[int]) -> dict:
     from jax.sharding import NamedSharding
     from jax.sharding import PartitionSpec as P
 
+    from benchmarks.overlap.support import timeline
     from jaxlab import overlap
     from jaxlab.overlap.tuning.xla_options import maxtext_options
 
@@ -171,6 +172,7 @@ def compile_case(target: str, form: str, flags: str, sizes: list[int]) -> dict:
         options = maxtext_options(device.platform, device.device_kind)
     compiled = overlap.aot_compile(f, avals, target, options=options)
     report = overlap.schedule_report(compiled)
+    hardware = timeline.find_target(compiled)
     return {
         "asynchronous": report.n_async,
         "covered": report.n_overlapped,
@@ -179,7 +181,7 @@ def compile_case(target: str, form: str, flags: str, sizes: list[int]) -> dict:
         "products": report.n_dots,
         "product_cycles": report.dot_cycles,
         "cycles": report.cycles,
-        "seconds": report.seconds,
+        "seconds": hardware and timeline.predict_time(compiled, hardware).seconds,
         "temporary_bytes": report.temporary_bytes,
         "jax": jax.__version__,
     }

@@ -7,7 +7,6 @@ without the device.
 """
 
 from jaxlab.overlap.analysis.aot import aot_compile, compiler_options, target_mesh
-from jaxlab.overlap.analysis.cost_model import Hardware
 from jaxlab.overlap.analysis.hlo_collectives import collectives
 from jaxlab.overlap.analysis.schedule import Report, Window, schedule_report
 from jaxlab.overlap.collective_matmul.matmul import (
@@ -23,7 +22,6 @@ from jaxlab.overlap.tuning.result import Tuning
 
 __all__ = [
     "Explanation",
-    "Hardware",
     "OverlapSkipped",
     "Policy",
     "Report",

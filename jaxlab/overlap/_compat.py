@@ -8,6 +8,8 @@ These are the private names, and what happens if a release lacks them:
   with options runs unchanged, and `tune` rejects static arguments.
 - A tracer's `_trace` shows that only a derivative will run. Without it, tracing takes
   longer.
+- jaxlib's bindings of Shardy tell how XLA would shard a program's results. Without
+  them, that program is compiled too.
 - `check_cudnn_version`, `check_compute_capability` and `_custom_name_maps` are replaced
   while cuDNN's attention compiles for an absent GPU. Without them, XLA's attention is
   compiled, with a warning.
@@ -383,6 +385,41 @@ def split_compiler_options(fn: Any) -> tuple[Callable[..., Any], dict[str, Any]]
 def with_layout(sharding: Any, layout: Any) -> Any:
     """Returns an entry of `in_shardings` or `out_shardings`; `layout` may be None."""
     return sharding if layout is None else Format(layout, sharding)
+
+
+def propagate_to_results(
+    lowered: jax.stages.Lowered,
+) -> dict[str, list[tuple[str, ...]]] | None:
+    """Runs only XLA's sharding propagation, which takes a fraction of a compilation.
+
+    Returns:
+        For each result by its name, such as "result[0]", the mesh axes of each
+        dimension. None if Shardy is not available.
+    """
+    ir = find_private("jax._src.lib.mlir:ir")
+    passes = find_private("jax._src.lib.mlir:passmanager")
+    sdy = find_private("jax._src.lib.mlir.dialects:sdy")
+    uses_shardy = getattr(jax.config, "jax_use_shardy_partitioner", True)
+    if ir is None or passes is None or sdy is None or not uses_shardy:
+        return None
+    module: Any = lowered.compiler_ir()
+    with module.context:
+        propagated = module.operation.clone()
+        try:
+            pipeline = "builtin.module(sdy-propagation-pipeline)"
+            passes.PassManager.parse(pipeline).run(propagated)
+        except ValueError, ir.MLIRError:
+            return None
+        results = {}
+        for attributes in ir.SymbolTable(propagated)["main"].result_attrs:
+            dims = []
+            if "sdy.sharding" in attributes:
+                sharding = sdy.TensorShardingAttr(attributes["sdy.sharding"])
+                for dim in map(sdy.DimensionShardingAttr, sharding.dimension_shardings):
+                    dims.append(tuple(sdy.AxisRefAttr(x).name for x in dim.axes))
+            if "jax.result_info" in attributes:  # a token has no name
+                results[attributes["jax.result_info"].value] = dims
+        return results
 
 
 def call_as_jit(jaxpr: Jaxpr, *args: object) -> list[Any]:

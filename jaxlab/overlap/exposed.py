@@ -11,12 +11,16 @@ import re
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from jaxlab.overlap._compat import LIBRARY_PATH
+import jax
+
+from jaxlab.overlap._compat import LIBRARY_PATH, JaxprEqn
 from jaxlab.overlap.analysis import hlo, hlo_collectives, hlo_traffic, schedule
 from jaxlab.overlap.analysis.hlo import Computation, Instruction, Module
 from jaxlab.overlap.collective_matmul.permute import RING_NAME
 from jaxlab.overlap.policy import FSDP_GATHER, OVERLAPPED_FORMS, Policy, Site
 
+TOLERANCE = 0.02
+"""The fraction by which a program may exceed XLA's, as by one more scalar sum."""
 SUMS = ("all-reduce", "reduce-scatter")
 DATA_MOVEMENT = frozenset(
     "bitcast concatenate constant convert copy dynamic-slice get-tuple-element pad "
@@ -92,6 +96,29 @@ def reconcile_sites(
     return [site for i, site in enumerate(planned) if i not in absent], further
 
 
+def describe_excess(
+    compiled: jax.stages.Compiled, reference: jax.stages.Compiled, rings: list[JaxprEqn]
+) -> str:
+    """Returns what a program sends or holds beyond XLA's `reference`, or ""."""
+    ours = schedule.schedule_report(compiled)
+    xlas = schedule.schedule_report(reference)
+    # A ring copies blocks out of its operands, and assembles its results in buffers.
+    arrays = [atom.aval for ring in rings for atom in (*ring.invars, *ring.outvars)]
+    buffer_bytes = sum(aval.size * aval.dtype.itemsize for aval in arrays)
+    excess = []
+    if ours.sent_bytes > (1 + TOLERANCE) * xlas.sent_bytes:
+        excess.append(f"sends {_compare(ours.sent_bytes, xlas.sent_bytes)}")
+    held = ours.temporary_bytes or 0
+    xla_held = xlas.temporary_bytes or 0
+    if held > (1 + TOLERANCE) * xla_held + buffer_bytes:
+        excess.append(f"needs temporary memory of {_compare(held, xla_held)}")
+    return " and ".join(excess)
+
+
+def _compare(ours: int, xlas: int) -> str:
+    return f"{ours:,} bytes (XLA's program: {xlas:,})"
+
+
 def _parse_line(where: str) -> str:
     """Returns the "file.py:line" in a `Site.where`."""
     match = re.search(r"[^/]*?:\d+", where)
@@ -118,7 +145,9 @@ def _make_site(
         form = "alone"
         reason = "no matmul can overlap with it"
     elif collective.groups not in ring_groups:
-        reason = "no ring runs along its mesh axes"
+        is_fsdp = collective.kind == "all-gather" and collective.is_of_argument
+        is_fsdp &= bool(ring_groups)
+        reason = FSDP_GATHER if is_fsdp else "no ring runs along its mesh axes"
     elif collective.bytes < policy.min_bytes:
         reason = "smaller than min_bytes"
     else:
@@ -205,22 +234,27 @@ class _Dataflow:
         self.module = module
         self.instructions: Computation = {}
         self.users: dict[str, list[Instruction]] = collections.defaultdict(list)
-        for body in module.computations.values():
-            self.instructions.update(body)
-            for inst in body.values():
-                for name in inst.operands:
-                    self.users[name].append(inst)
-
-    def list_collectives(self) -> list[tuple[hlo_traffic.CollectivePart, Instruction]]:
-        """Returns each collective, with the instruction that is or that wraps it."""
-        starts = []
-        names = [self.module.entry]
+        self.bodies: list[Computation] = []
+        """The entry computation, and those of control flow."""
+        names = [module.entry]
         for name in names:  # grows with the bodies of control flow
-            body = self.module.computations[name]
+            body = module.computations[name]
+            self.bodies.append(body)
+            self.instructions.update(body)
             for inst in body.values():
                 if inst.op in ("while", "conditional", "call"):
                     called = filter(None, [*inst.called, inst.condition])
                     names += [n for n in called if n not in names]
+                for operand in inst.operands:
+                    self.users[operand].append(inst)
+
+    def list_collectives(self) -> list[tuple[hlo_traffic.CollectivePart, Instruction]]:
+        """Returns each collective, with the instruction that is or that wraps it."""
+        starts = []
+        for body in self.bodies:
+            for inst in body.values():
+                if "kind=kLoop" in inst.attributes:  # such a fusion starts none
+                    continue
                 part = hlo_traffic.classify(self.module, body, inst)
                 if part is None or part.kind not in hlo_collectives.KINDS:
                     continue

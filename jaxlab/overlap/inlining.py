@@ -5,25 +5,37 @@ types or their mesh contexts.
 """
 
 import functools
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from typing import Any
 
 import jax
 from jax.extend.core import DropVar
 from jax.sharding import AxisType, NamedSharding
 
-from jaxlab.overlap import _compat, structure
+from jaxlab.overlap import _compat, primitives, structure
 from jaxlab.overlap._compat import Atom, Jaxpr, JaxprEqn, Literal, ShapedArray, Var
 from jaxlab.overlap.collective_matmul.permute import RING_NAME
 
 CALLS = (*_compat.JITS, "custom_jvp_call", "custom_vjp_call")
 CONTROL_FLOW = ("scan", "while", "cond", "remat2", "checkpoint")
-_MERGED = ("convert_element_type", "reshape", "reshard", "sharding_constraint")
+_MERGED = frozenset(
+    {*primitives.ELEMENTWISE, "reshape", "reshard", "sharding_constraint"}
+)
 
 
 def is_ring(eqn: JaxprEqn) -> bool:
     """Returns whether an equation is a finished ring, which is not rewritten again."""
     return eqn.primitive.name in _compat.JITS and eqn.params.get("name") == RING_NAME
+
+
+def find_rings(jaxpr: Jaxpr) -> Iterator[JaxprEqn]:
+    """Yields the finished rings of a jaxpr, at any depth."""
+    for eqn in jaxpr.eqns:
+        if is_ring(eqn):
+            yield eqn
+            continue
+        for body in _compat.subjaxprs(eqn):
+            yield from find_rings(body)
 
 
 def inline_calls(jaxpr: Jaxpr, select: Callable[[JaxprEqn], bool]) -> Jaxpr:
@@ -99,7 +111,7 @@ def inline_all(jaxpr: Jaxpr) -> Jaxpr:
 
 
 def _merge_repeated(jaxpr: Jaxpr) -> Jaxpr:
-    """Keeps one of several equal casts, reshapes or annotations of a variable.
+    """Keeps one of several equal elementwise ops, reshapes or annotations.
 
     Each of a model's layers may prepare a shared input for itself. XLA then merges
     their all-gathers, but it cannot merge rings.
@@ -113,9 +125,13 @@ def _merge_repeated(jaxpr: Jaxpr) -> Jaxpr:
     eqns = []
     for eqn in jaxpr.eqns:
         operands = list(map(read, eqn.invars))
-        if eqn.primitive.name in _MERGED and not isinstance(operands[0], Literal):
+        if eqn.primitive.name in _MERGED and _compat.variables(operands):
             (result,) = eqn.outvars
-            key = eqn.primitive, eqn.ctx, *operands, *_describe_params(eqn)
+            values = [
+                structure.describe_literal(a) if isinstance(a, Literal) else a
+                for a in operands
+            ]
+            key = eqn.primitive, eqn.ctx, *values, *_describe_params(eqn)
             first = first_results.get(key)
             if first is None:
                 if not isinstance(result, DropVar):

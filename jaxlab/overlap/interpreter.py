@@ -13,10 +13,11 @@ import numpy as np
 from jaxlab.overlap import _compat, inlining, primitives, structure
 from jaxlab.overlap._compat import REWRITABLE_PRIMITIVES, Atom, Jaxpr, JaxprEqn
 from jaxlab.overlap.collective_matmul.permute import RING_NAME
-from jaxlab.overlap.policy import Match, Policy, Site, choose_form, make_site
-from jaxlab.overlap.rewriting import matching
-from jaxlab.overlap.rewriting.blockwise_matching import BlockwiseMatch
+from jaxlab.overlap.policy import Policy, Site, choose_form, make_site
+from jaxlab.overlap.rewriting import matching, rowwise
 from jaxlab.overlap.rewriting.graph import Graph
+from jaxlab.overlap.rewriting.matching import Match
+from jaxlab.overlap.rewriting.matrix_form import RingOptions
 from jaxlab.overlap.rewriting.rewrite import emit
 
 
@@ -31,8 +32,6 @@ class Context(NamedTuple):
     """Whether the jaxpr is inside a `shard_map`."""
     times: int = 1
     """The trip count of the scans around the jaxpr."""
-    hidden_by: float | None = None
-    """In a region, the FLOPs per device outside it that are independent of it."""
 
 
 def is_array(x: object) -> bool:
@@ -141,20 +140,28 @@ def evaluate(
             env.update(zip(eqn.outvars, result, strict=True))
 
     env.update(zip((*jaxpr.constvars, *jaxpr.invars), (*consts, *args), strict=True))
-    for i in _live_eqns(jaxpr, plans, members, graph.producer):
-        run(i)
+    for i in range(len(jaxpr.eqns)):
+        if i in plans or i not in members:
+            run(i)
     return [read(v) for v in jaxpr.outvars]
 
 
 def _hides_pattern(call: JaxprEqn) -> bool:
-    """Returns whether a call is a jit with a collective or a matmul."""
+    """Returns whether a call is a jit with a collective or a matmul, or elementwise."""
     bodies = _compat.subjaxprs(call) if call.primitive.name in _compat.JITS else []
-    return any(has_collective(j) or _compat.has_matmul(j) for j in bodies)
+    has_pattern = any(has_collective(j) or _compat.has_matmul(j) for j in bodies)
+    return has_pattern or (bool(bodies) and _is_elementwise(call))
+
+
+def _is_elementwise(eqn: JaxprEqn) -> bool:
+    if eqn.primitive.name not in _compat.JITS:
+        return eqn.primitive.name in rowwise.ELEMENTWISE
+    return all(_is_elementwise(e) for body in _compat.subjaxprs(eqn) for e in body.eqns)
 
 
 def _plan_rings(
     jaxpr: Jaxpr, graph: Graph, context: Context
-) -> dict[int, tuple[Match, dict[str, Any]]]:
+) -> dict[int, tuple[Match, RingOptions]]:
     """Records each collective, and returns the matches to rewrite and their options."""
     plans = {}
     sizes = _axis_sizes(context.policy)
@@ -162,10 +169,7 @@ def _plan_rings(
     def plan(match: Match) -> bool:
         eqn = jaxpr.eqns[match.index]
         size = matching.group_size(eqn, sizes)
-        is_region = context.hidden_by is not None  # regions are never differentiated
-        site, settings = choose_form(
-            jaxpr, match, size, context.policy, context.hidden_by, not is_region
-        )
+        site, settings = choose_form(jaxpr, match, size, context.policy)
         if settings is not None and (reason := _find_obstacle(jaxpr, graph, match)):
             site = make_site(eqn, "skipped", reason=reason)
             settings = None
@@ -174,7 +178,7 @@ def _plan_rings(
             plans[match.index] = match, settings
         return settings is not None
 
-    for i, reason, next_to_matmul in matching.find_matches(jaxpr, sizes, plan):
+    for i, reason, next_to_matmul in matching.find_matches(graph, sizes, plan):
         form = "skipped" if next_to_matmul else "alone"
         context.record(make_site(jaxpr.eqns[i], form, reason=reason))
     return plans
@@ -187,29 +191,15 @@ def _find_obstacle(jaxpr: Jaxpr, graph: Graph, match: Match) -> str:
     inputs = _compat.variables(_ring_inputs(jaxpr, match))
     if effects and graph.depends_on(inputs, effects):
         return "its matmuls depend on a later access to a mutable array"
-    covered = (jaxpr.eqns[i] for i in _covered_eqns(jaxpr, graph, match))
+    covered = (jaxpr.eqns[i] for i in _replaced_eqns(match))
     return next(filter(None, map(primitives.find_obstacle, covered)), "")
-
-
-def _covered_eqns(jaxpr: Jaxpr, graph: Graph, match: Match) -> list[int]:
-    """Returns the equations between a ring's inputs and its results."""
-    inputs = {*_compat.variables(_ring_inputs(jaxpr, match))}
-    todo = _replaced_eqns(match)
-    covered = set()
-    while todo:
-        i = todo.pop()
-        if i not in covered:
-            covered.add(i)
-            operands = _compat.variables(jaxpr.eqns[i].invars)
-            todo += [graph.producer[a] for a in operands if a not in inputs]
-    return sorted(covered)
 
 
 def _run_ring(
     jaxpr: Jaxpr,
     graph: Graph,
     match: Match,
-    options: dict[str, Any],
+    options: RingOptions,
     read: Callable[[Atom], Any],
     context: Context,
 ) -> dict[Atom, Any]:
@@ -219,13 +209,12 @@ def _run_ring(
     the same structure, as in equal layers, are traced once. `options` are from
     `policy.choose_form`, and `read` returns the value of a variable.
     """
-    covered = _covered_eqns(jaxpr, graph, match)
+    covered = _replaced_eqns(match)
     eqns = [jaxpr.eqns[i] for i in covered]
     inputs = list(dict.fromkeys(_compat.variables(_ring_inputs(jaxpr, match))))
     key, numbers = structure.describe_eqns(eqns, inputs)
     escapes = tuple(graph.escapes(v, covered) for e in eqns for v in e.outvars)
-    replaced = tuple(map(covered.index, _replaced_eqns(match)))
-    key = key, type(match), match.factor, replaced, escapes, repr(options)
+    key = key, match.dim, escapes, options
 
     def ring(*arrays: Any) -> dict[int, Any]:
         env: dict[Atom, Any] = dict(zip(inputs, arrays, strict=True))
@@ -241,54 +230,17 @@ def _run_ring(
         return {variables[n]: y for n, y in context.traces[key](*arrays).items()}
 
 
-def _live_eqns(jaxpr: Jaxpr, plans, members, producer) -> list[int]:
-    """Returns the equations that outputs or effects depend on after the rewrite."""
-    todo = _compat.variables(jaxpr.outvars)
-    seen: set[int] = set()
-    for i, eqn in enumerate(jaxpr.eqns):
-        if _compat.has_effects(eqn) and i not in members:
-            seen.add(i)
-            todo += _compat.variables(eqn.invars)
-    while todo:
-        i = producer.get(todo.pop())
-        i = members.get(i, i)
-        if i is None or i in seen:
-            continue
-        seen.add(i)
-        if i in plans:
-            needs = _ring_inputs(jaxpr, plans[i][0])
-        else:
-            needs = jaxpr.eqns[i].invars
-        todo += _compat.variables(needs)
-    return sorted(seen)
-
-
 def _replaced_eqns(match: Match) -> list[int]:
     """Returns the indices of the equations that a match's ring replaces."""
-    if isinstance(match, BlockwiseMatch):
-        return [match.index, *(step.index for step in match.steps)]
-    fused = match.epilogue.steps if isinstance(match, matching.GatherMatch) else ()
-    return [match.index, *(p.index for p in match.matmuls), *(j for j, _ in fused)]
+    return sorted([match.index, *(step.index for step in match.steps)])
 
 
 def _ring_inputs(jaxpr: Jaxpr, match: Match) -> list[Atom]:
     """Returns the atoms that a match's ring reads."""
     collective = jaxpr.eqns[match.index]
-    inputs: list[Atom] = []
-    if isinstance(match, BlockwiseMatch):
-        if collective.primitive.name in matching.GATHERS:
-            inputs += collective.invars
-        inputs += [v for v, _ in match.inputs]
-    elif isinstance(match, matching.GatherMatch):
-        inputs.append(collective.invars[0])
-        for matmul in match.matmuls:
-            weights = jaxpr.eqns[matmul.index].invars[1 - matmul.side]
-            inputs.append(weights)
-        inputs += match.epilogue.inputs
-    else:
-        for term in match.matmuls:
-            inputs += jaxpr.eqns[term.index].invars
-        inputs += [bias.source for bias in match.biases]
+    inputs = [v for v, _ in match.inputs]
+    if collective.primitive.name in matching.GATHERS:
+        return [*collective.invars, *inputs]
     return inputs
 
 

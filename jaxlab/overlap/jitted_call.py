@@ -1,23 +1,21 @@
 """Takes the place of a jit that is called on concrete arrays.
 
-Only there are the arguments' automatic shardings visible, and only there can XLA's own
-program be compiled. That program gives the results their shardings, and is the measure
-of what the rings may send and hold.
+Only there are the arguments' automatic shardings visible, and only there can the
+results be given the shardings that XLA's own program would give them.
 """
 
-from collections.abc import Callable, Hashable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from typing import Any, NamedTuple
 
 import jax
 import numpy as np
 from jax.core import Tracer
+from jax.sharding import Mesh, NamedSharding
 
 from jaxlab.overlap import _compat, inlining, interpreter, structure
 from jaxlab.overlap._compat import Atom, Jaxpr, JaxprEqn, Literal, Var
-from jaxlab.overlap.analysis.schedule import schedule_report
+from jaxlab.overlap.spmd import partitioner, propagation
 
-TOLERANCE = 0.02
-"""The fraction by which a program may exceed XLA's, as by one more scalar sum."""
 UNOPTIMIZED = {"xla_backend_optimization_level": 0}
 """Options for a CPU program that is only read. They leave its HLO and its buffers as
 they are, and save the time that LLVM takes to optimize its kernels."""
@@ -87,16 +85,12 @@ class Program(NamedTuple):
 
     run: Callable[..., list[Any]]
     """A function of the call's inputs."""
-    compiled: jax.stages.Compiled
-    excess: str
-    """The warning if it sends more bytes or needs more memory than XLA's; or empty."""
+    text: str
+    """The compiled HLO if it has rings; else empty."""
 
 
 def compile_call(
-    call: JittedCall,
-    rewrite: Callable[..., list[Any]],
-    options: dict[str, Any],
-    reference_options: dict[str, Any] | None,
+    call: JittedCall, rewrite: Callable[..., list[Any]], options: dict[str, Any]
 ) -> Program:
     """Jits the rewritten call, or the original call if the rewrite adds no ring.
 
@@ -105,8 +99,6 @@ def compile_call(
         rewrite: evaluates its jaxpr with rings, given the list of the results'
             shardings and then the inputs.
         options: the jit's compiler options.
-        reference_options: further options for XLA's own program while it is only
-            read. If it has to run after all, it is compiled again without them.
     """
     specified = find_out_shardings(call)
     # JAX lets XLA reuse donated arguments freely only while a result is unspecified.
@@ -124,19 +116,72 @@ def compile_call(
             compiler_options=options,
         )
 
-    program = jit(call.jaxpr, [], specified)
-    reference = program.lower(*call.inputs).compile(reference_options)
-    shardings = reference.output_shardings[0]
+    # Shardings propagate differently into a nested jit, unless it specifies them.
+    given = call.eqn.params["in_shardings"]
+    original = call.jaxpr
+    if not any(isinstance(x, jax.sharding.Sharding) for x in given):
+        original = inlining.inline_calls(
+            original, lambda e: e.params is call.eqn.params
+        )
+    shardings = _find_result_shardings(call, jit(original, [], specified), specified)
     rewritten, consts = _compat.trace(lambda *xs: rewrite(shardings, *xs), call.inputs)
-    compiled = reference
-    excess = ""
-    if rings := list(_find_rings(rewritten)):
-        # Left to itself, XLA would derive the results' shardings from the rings.
-        pairs = zip(specified, shardings, strict=True)
-        program = jit(rewritten, consts, [own or xlas for own, xlas in pairs])
-        compiled = program.lower(*call.inputs).compile()  # the call reuses it
-        excess = _describe_excess(compiled, reference, rings)
-    return Program(lambda *inputs: program(*inputs)[0], compiled, excess)
+    # Left to itself, XLA would derive the results' shardings from the rings.
+    pinned = [own or xlas for own, xlas in zip(specified, shardings, strict=True)]
+    text = ""
+    if any(inlining.find_rings(rewritten)):
+        program = jit(rewritten, consts, pinned)
+        text = program.lower(*call.inputs).compile().as_text()  # the call reuses it
+    else:
+        program = jit(call.jaxpr, [], pinned)
+    return Program(lambda *inputs: program(*inputs)[0], text)
+
+
+def _find_result_shardings(
+    call: JittedCall, original: Any, specified: list[Any]
+) -> list[Any]:
+    """Returns the shardings that the jit `original` gives its results.
+
+    They are None where the types determine them, or no mesh is in use.
+    """
+    inputs = list(map(partitioner.concrete_sharding, call.inputs))
+    meshes = partitioner.find_meshes(call.jaxpr, inputs)
+    is_automatic = any(m.shape[axis] > 1 for m in meshes for axis in m.auto_axes)
+    if None not in specified or not is_automatic:
+        return [getattr(x, "sharding", x) for x in specified]  # without any layout
+    lowered = original.lower(*call.inputs)
+    mesh = meshes[0] if isinstance(meshes[0], Mesh) else jax.sharding.get_mesh()
+    results = [v.aval for v in call.jaxpr.outvars]
+    is_on_device = all(x.memory_space == jax.memory.Space.Device for x in results)
+    propagated = None
+    if len(meshes) == 1 and mesh.shape == meshes[0].shape and is_on_device:
+        propagated = _compat.propagate_to_results(lowered)
+
+    def compile_shardings() -> list[Any]:
+        options = UNOPTIMIZED if jax.default_backend() == "cpu" else None
+        return lowered.compile(options).output_shardings[0]
+
+    if propagated is None:
+        return compile_shardings()
+    arguments = {
+        (x.shape, structure.normalize_sharding(sharding, x.ndim)): sharding
+        for x, sharding in zip(call.inputs, inputs, strict=True)
+        if sharding is not None
+    }
+    eqns = partitioner.iter_global_eqns(call.jaxpr)
+    has_loop = any(eqn.primitive.name in ("scan", "while") for eqn in eqns)
+    shardings = []
+    for i, result in enumerate(results):
+        dims = propagated[f"result[0][{i}]"][: result.ndim]  # a key has one more
+        while dims and not dims[-1]:
+            dims.pop()
+        sharding = NamedSharding(mesh, propagation.to_spec(tuple(dims)))
+        like = result.shape, structure.normalize_sharding(sharding, result.ndim)
+        # XLA simplifies loops before it propagates, which can decide a conflict in
+        # another way. A state that returns as it came shows no sign of a conflict.
+        if has_loop and result.ndim and not specified[i] and like not in arguments:
+            return compile_shardings()
+        shardings.append(arguments.get(like, sharding))  # spelled as a jit would
+    return shardings
 
 
 def find_out_shardings(call: JittedCall) -> list[Any]:
@@ -165,35 +210,3 @@ def _find_donated(call: JittedCall) -> tuple[int, ...]:
     pairs = zip(call.eqn.invars, call.eqn.params["donated_invars"], strict=True)
     donated = {indices[id(v)] for v, flag in pairs if flag and id(v) in indices}
     return tuple(sorted(donated))
-
-
-def _find_rings(jaxpr: Jaxpr) -> Iterator[JaxprEqn]:
-    for eqn in jaxpr.eqns:
-        if inlining.is_ring(eqn):
-            yield eqn
-            continue
-        for body in _compat.subjaxprs(eqn):
-            yield from _find_rings(body)
-
-
-def _describe_excess(
-    compiled: jax.stages.Compiled, reference: jax.stages.Compiled, rings: list[JaxprEqn]
-) -> str:
-    """Returns what a program sends or holds beyond XLA's `reference`, or ""."""
-    ours = schedule_report(compiled)
-    xlas = schedule_report(reference)
-    # A ring copies blocks out of its operands, and assembles its results in buffers.
-    arrays = [atom.aval for ring in rings for atom in (*ring.invars, *ring.outvars)]
-    buffer_bytes = sum(aval.size * aval.dtype.itemsize for aval in arrays)
-    excess = []
-    if ours.sent_bytes > (1 + TOLERANCE) * xlas.sent_bytes:
-        excess.append(f"sends {_compare(ours.sent_bytes, xlas.sent_bytes)}")
-    held = ours.temporary_bytes or 0
-    xla_held = xlas.temporary_bytes or 0
-    if held > (1 + TOLERANCE) * xla_held + buffer_bytes:
-        excess.append(f"needs temporary memory of {_compare(held, xla_held)}")
-    return " and ".join(excess)
-
-
-def _compare(ours: int, xlas: int) -> str:
-    return f"{ours:,} bytes (XLA's program: {xlas:,})"

@@ -92,9 +92,6 @@ UNSET_PARAMETERS = {
 def find_obstacle(eqn: JaxprEqn) -> str:
     """Returns why an equation must be left to XLA as it is, or "" if it need not."""
     name = eqn.primitive.name
-    if name in _compat.JITS:
-        inner = (find_obstacle(e) for j in _compat.subjaxprs(eqn) for e in j.eqns)
-        return next(filter(None, inner), "")
     if name not in PARAMETERS:
         return f"{name} has no rule"
     for key, value in eqn.params.items():

@@ -22,7 +22,7 @@ def describe_eqns(
 
     def describe(atom: Atom) -> Hashable:
         if isinstance(atom, Literal):
-            return atom.aval, np.asarray(atom.val).tobytes()
+            return describe_literal(atom)
         return numbers[atom]
 
     key: list[Hashable] = [v.aval for v in inputs]
@@ -33,6 +33,11 @@ def describe_eqns(
         for v in eqn.outvars:
             numbers[v] = len(numbers)
     return tuple(key), numbers
+
+
+def describe_literal(literal: Literal) -> Hashable:
+    """Returns a key that is equal for equal literals, which are not hashable."""
+    return literal.aval, np.asarray(literal.val).tobytes()
 
 
 @functools.lru_cache(1024)

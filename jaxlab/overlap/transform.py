@@ -25,8 +25,7 @@ from jaxlab.overlap import (
     jitted_call,
     structure,
 )
-from jaxlab.overlap._compat import Atom, Jaxpr, JaxprEqn
-from jaxlab.overlap.analysis.matmul_flops import independent_flops
+from jaxlab.overlap._compat import Atom, Jaxpr
 from jaxlab.overlap.collective_matmul.matmul import OverlapSkipped
 from jaxlab.overlap.interpreter import Context
 from jaxlab.overlap.mutable_args import preserve_mutations
@@ -38,12 +37,11 @@ from jaxlab.overlap.policy import (
     Site,
     explain_unchanged,
     make_site,
-    reject_rewrite,
-    revert_sites,
 )
 from jaxlab.overlap.rewriting.graph import ALREADY_OVERLAPS
 from jaxlab.overlap.spmd import partitioner, propagation, vjp
 from jaxlab.overlap.spmd.propagation import MeshInfo
+from jaxlab.overlap.tuning import choice
 from jaxlab.system.logs import get_logger
 
 logger = get_logger(__name__)
@@ -64,7 +62,7 @@ def overlap(
 
     Pass a jitted `fn`, or call the result under `jax.jit`; otherwise every call
     recompiles. Outside any transformation, the result takes the place of `fn`'s jit,
-    with its options. It also compiles XLA's own program, for the results' shardings.
+    with its options and its results' shardings.
 
     Along the axes that no `jax.shard_map` has made manual, it derives the collectives
     from shardings. Outside `jax.jit`, it reads those of the arguments. Under `jax.jit`,
@@ -77,10 +75,10 @@ def overlap(
         on_skip: what to do if a collective next to a matmul cannot be overlapped, or
             if rewriting fails and `fn` runs unchanged: warn with `OverlapSkipped`,
             raise, or ignore it. In place of a jit, the same happens if the compiled
-            program has a further such collective, or sends or holds more than XLA's
-            own. Unless this is "ignore", it also warns if nothing at all is
-            overlapped on several devices, in mode "auto" through `logging`, and logs
-            every other collective that it leaves alone at level INFO.
+            program has a further such collective. Unless this is "ignore", it also
+            warns if nothing at all is overlapped on several devices, in mode "auto"
+            through `logging`, and logs every other collective that it leaves alone at
+            level INFO.
 
     Raises:
         TypeError: if `policy` is not a `Policy`.
@@ -110,16 +108,20 @@ def overlap(
         transform = functools.partial(overlap, policy=policy, on_skip=on_skip)
         return transform_program(fn, transform)
 
+    log_once = functools.cache(logger.info)
+
     def report_skip(site: Site) -> None:
         if site.form in OVERLAPPED_FORMS or on_skip == "ignore":
             return
         text = f"not overlapped: {site.what} at {site.where}: {site.reason}"
-        if site.form != "skipped":
-            logger.info(text)
+        if site.reason == FSDP_GATHER:
+            log_once(f"not overlapped: {FSDP_GATHER}")
+        elif site.form != "skipped":
+            log_once(text)
         elif on_skip == "error":
             raise ValueError(text)
         elif site.reason.startswith(ALREADY_OVERLAPS):  # there is nothing to fix
-            logger.info(text)
+            log_once(text)
         else:
             warnings.warn(text, OverlapSkipped, stacklevel=2)
 
@@ -132,15 +134,49 @@ def overlap(
         else:
             warnings.warn(text, OverlapSkipped, stacklevel=2)
 
-    def report_cost(excess: str) -> None:
-        text = (
-            f"with rings, {_get_name(fn)} {excess} on each device: constrain the "
-            "results of its matmuls with jax.lax.with_sharding_constraint, or let "
-            "jaxlab.overlap.tune measure both programs"
+    def apply_choice(tuned: choice.Choice) -> Callable[..., Any]:
+        logger.info(f"{_get_name(fn)} runs as tuned on {tuned.date}: {tuned.policy}")
+        return _transform(
+            fn, tuned.policy, report_skip, report_unchanged, tuned_options=tuned.options
         )
-        _report(text, on_skip)
 
-    return _transform(fn, policy, report_skip, report_unchanged, report_cost)
+    overlapped = _transform(fn, policy, report_skip, report_unchanged)
+    if policy.mode == "auto" and _compat.is_jitted(fn):
+        return _follow_tuning(fn, overlapped, apply_choice)
+    return overlapped
+
+
+def _follow_tuning(
+    step: Any,
+    untuned: Callable[..., Any],
+    apply_choice: Callable[[choice.Choice], Callable[..., Any]],
+) -> Callable[..., Any]:
+    """Returns a function that runs a direct call of a jitted step as `tune` chose."""
+    chosen: dict[Hashable, Callable[..., Any]] = {}
+
+    @functools.wraps(step)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        split = _compat.is_eager() and dispatch.split_static(step, args, kwargs)
+        if not split:
+            return untuned(*args, **kwargs)
+        static, *traced = split
+        leaves, tree = jax.tree.flatten(traced)
+        # Without the shardings, which may change once results return as arguments.
+        key = static, tree, *(getattr(x, "shape", None) for x in leaves)
+        implementation = chosen.get(key)
+        if implementation is None:
+            # A lookup waits for all processes, and the others may not make this call.
+            is_global = any(
+                not getattr(x, "is_fully_addressable", True) for x in leaves
+            )
+            tuned = None
+            if is_global or jax.process_count() == 1:
+                tuned = choice.load(choice.describe_step(step, *args, **kwargs))
+            implementation = untuned if tuned is None else apply_choice(tuned)
+            dispatch.store_program(chosen, key, implementation)
+        return implementation(*args, **kwargs)
+
+    return call
 
 
 def _resolve_policy(policy: object) -> Policy:
@@ -187,7 +223,10 @@ def explain(
 ) -> Explanation:
     """Logs and returns what `jax.jit(overlap(fn))` does with each collective.
 
-    It compiles that program, and lists its rings and all its other collectives.
+    It compiles that program, and lists its rings and all its other collectives. If it
+    has rings, it also compiles XLA's own, and reports if they send over 2% more, or
+    need more memory than their buffers explain. A jitted `fn` sees the shardings of
+    `args`, as in a direct call of `overlap(fn)`.
 
     Args:
         fn: the untransformed function.
@@ -211,13 +250,19 @@ def explain(
     policy = _resolve_policy(policy)
     planned, traced, options = _trace_plan(fn, args, kwargs, policy)
     try:
-        text = _compile(traced, (args, kwargs), options).as_text() or ""
+        compiled = _compile(traced, (args, kwargs), options)
     except Exception as error:  # as with a mesh that has no devices
         cause = next(iter(str(error).splitlines()), type(error).__name__)
         explanation = Explanation(tuple(planned), compile_error=cause)
     else:
+        text = compiled.as_text() or ""
         present, further = exposed.reconcile_sites(planned, text, policy)
-        explanation = Explanation((*present, *further))
+        excess = ""
+        if rings := list(inlining.find_rings(_compat.open_jaxpr(traced.jaxpr)[0])):
+            _, original, _ = _trace_plan(fn, args, kwargs, Policy("plain"))
+            reference = _compile(original, (args, kwargs), options)
+            excess = exposed.describe_excess(compiled, reference, rings)
+        explanation = Explanation((*present, *further), excess=excess)
     log(str(explanation))
     return explanation
 
@@ -230,7 +275,9 @@ def _compile(
     meshes = [s.mesh for s in shardings if s and isinstance(s.mesh, Mesh)]
     device = meshes[0].devices.flat[0] if meshes else get_target_device()
     lowered = traced.lower()
-    if device in jax.devices() or device.platform == "cpu":
+    if device.platform == "cpu":
+        return lowered.compile(jitted_call.UNOPTIMIZED | options)
+    if device in jax.devices():
         return lowered.compile(options or None)
     if device.platform == "gpu":
         options = _compat.absent_gpu_options() | options
@@ -257,7 +304,8 @@ def _trace_plan(
     sites: list[Site] = []
     is_input = jitted_call.select_inputs(fn)
     fn, options = _compat.split_compiler_options(fn)
-    overlapped = _transform(fn, policy, sites.append)
+    known: dict[int, NamedSharding | None] = {}
+    overlapped = _transform(fn, policy, sites.append, known=known)
     if site := _check_internals():
         sites.append(site)
         overlapped = fn
@@ -269,6 +317,9 @@ def _trace_plan(
     }
 
     def call(arrays: dict[int, Any]) -> list[Any]:
+        if _compat.is_jitted(fn):  # a direct call would see the arguments' shardings
+            for i, tracer in arrays.items():
+                known[id(tracer)] = partitioner.concrete_sharding(inputs[i])
         merged = [arrays.get(i, x) for i, x in enumerate(leaves)]
         args, kwargs = jax.tree.unflatten(tree, merged)
         outputs = jax.tree.leaves(overlapped(*args, **kwargs))
@@ -290,17 +341,20 @@ def _transform(
     policy: Policy,
     record: Callable[[Site], None],
     report_unchanged: Callable[[str], None] = _ignore,
-    report_cost: Callable[[str], None] = _ignore,
+    *,
+    tuned_options: dict[str, Any] | None = None,
+    known: dict[int, NamedSharding | None] | None = None,
 ) -> Callable[..., Any]:
-    """Returns `fn` rewritten; see `_Runner` for the arguments."""
+    """Returns `fn` rewritten, with `tuned_options` for XLA; see `_Runner`."""
     if isinstance(fn, functools.partial) and _compat.is_jitted(fn.func):
         # A bound `nnx.jit` method is one, and its module must be traced as an argument.
-        unbound = _transform(fn.func, policy, record, report_unchanged, report_cost)
+        unbound = _transform(fn.func, policy, record, report_unchanged)
         return functools.partial(unbound, *fn.args, **fn.keywords)
     nestable, options = _compat.split_compiler_options(fn)
     is_jax_jit = _compat.is_jitted(fn) and not _compat.is_nnx_jit(fn)
     is_input = jitted_call.select_inputs(fn)
-    runner = _Runner(policy, options, record, report_unchanged, report_cost)
+    all_options = options | (tuned_options or {})
+    runner = _Runner(policy, all_options, record, report_unchanged, known)
     programs = dispatch.ProgramCache()
 
     def rewrite(
@@ -380,8 +434,8 @@ class _Runner:
     """Receives each collective."""
     report_unchanged: Callable[[str], None]
     """Receives the reason if no collective is overlapped or skipped."""
-    report_cost: Callable[[str], None]
-    """Receives what a program sends or holds beyond XLA's."""
+    known: dict[int, NamedSharding | None] | None
+    """The shardings of the arrays that tracers stand for, by the tracers' `id`."""
     programs: dict[Hashable, Callable[..., list[Any]]] = dataclasses.field(
         default_factory=dict
     )
@@ -392,12 +446,11 @@ class _Runner:
             return self._find_program(call)(*call.inputs)
         if self.compiler_options:
             raise _EvaluationError("compiler_options need overlap to be outermost")
-        shardings = [partitioner.concrete_sharding(x) for x in inputs]
-        is_traced = any(isinstance(x, Tracer) for x in inputs)
+        known = self.known or {}
+        shardings = [known.get(id(x), partitioner.concrete_sharding(x)) for x in inputs]
+        is_traced = any(isinstance(x, Tracer) and id(x) not in known for x in inputs)
         unknown = [None] * len(jaxpr.outvars)
-        outputs = self._evaluate(
-            jaxpr, shardings, is_traced, unknown, *inputs, traces={}
-        )
+        outputs = self._evaluate(jaxpr, shardings, is_traced, unknown, *inputs)
         is_eager = not any(isinstance(x, Tracer) for x in (*inputs, *outputs))
         if is_eager and not self.has_reported_unjitted and _compat.has_matmul(jaxpr):
             self.has_reported_unjitted = True
@@ -444,24 +497,14 @@ class _Runner:
             self.record(site)
 
         runner = dataclasses.replace(self, record=record)
-        traces: dict[Hashable, Any] = {}  # the rewrite reuses those of the prediction
-        rewrite = functools.partial(
-            runner._evaluate, call.jaxpr, shardings, False, traces=traces
-        )
-        reference_options = None
-        is_cpu = jax.default_backend() == "cpu"
-        if is_cpu and _will_have_rings(call, shardings, self.policy, traces):
-            reference_options = jitted_call.UNOPTIMIZED
+        rewrite = functools.partial(runner._evaluate, call.jaxpr, shardings, False)
         # Since 0.12.2, a trace shows the options of a jit that it has found.
         options = dict(call.eqn.params.get("compiler_options_kvs", ()))
         options |= self.compiler_options
-        program = jitted_call.compile_call(call, rewrite, options, reference_options)
-        if program.excess:
-            self.report_cost(program.excess)
+        program = jitted_call.compile_call(call, rewrite, options)
         # A program without rings has been reported as unchanged.
-        if Explanation(tuple(planned)).rewritten:
-            text = program.compiled.as_text() or ""
-            _, further = exposed.reconcile_sites(planned, text, self.policy)
+        if program.text:
+            _, further = exposed.reconcile_sites(planned, program.text, self.policy)
             for site in further:
                 self.record(site)
         dispatch.store_program(self.programs, key, program.run)
@@ -474,7 +517,6 @@ class _Runner:
         is_traced: bool,
         out_shardings: Sequence[object],
         *inputs: Any,
-        traces: dict[Hashable, Any],
     ) -> list[Any]:
         sites: list[Site] = []
 
@@ -486,7 +528,7 @@ class _Runner:
             self.record(site)
 
         manual = bool(jax.sharding.get_abstract_mesh().manual_axes)
-        context = Context(self.policy, collect, traces, manual)
+        context = Context(self.policy, collect, {}, manual)
         outputs = _run(jaxpr, list(inputs), shardings, out_shardings, context)
         reason = explain_unchanged(sites, self.policy)
         if reason and _compat.has_matmul(jaxpr) and _may_communicate(jaxpr, shardings):
@@ -500,26 +542,6 @@ def _read_normal_sharding(array: Any) -> NamedSharding | None:
     if sharding is None:
         return None
     return structure.normalize_sharding(sharding, array.ndim)
-
-
-def _will_have_rings(
-    call: jitted_call.JittedCall,
-    shardings: Sequence[NamedSharding | None],
-    policy: Policy,
-    traces: dict[Hashable, Any],
-) -> bool:
-    """Predicts whether a forced mode adds rings, before XLA has sharded the results."""
-    if policy.mode not in OVERLAPPED_FORMS:
-        return False
-    sites: list[Site] = []
-    context = Context(policy, sites.append, traces)
-    unknown = [None] * len(call.jaxpr.outvars)
-
-    def rewrite(*inputs: Any) -> list[Any]:
-        return _run(call.jaxpr, list(inputs), shardings, unknown, context)
-
-    _compat.trace(rewrite, call.inputs)
-    return any(site.form in OVERLAPPED_FORMS for site in sites)
 
 
 def _may_communicate(jaxpr: Jaxpr, shardings: Sequence[NamedSharding | None]) -> bool:
@@ -548,7 +570,12 @@ def _run(
     # The explicit collectives come first. `call` runs the result if nothing follows.
     call = _evaluate
     if interpreter.has_collective(jaxpr):
-        trace = functools.partial(_trace_rings, jaxpr, args)
+
+        def trace(context: Context) -> tuple[Jaxpr, list[Any]]:
+            return _compat.trace(
+                lambda *xs: interpreter.evaluate(jaxpr, (), xs, context), args
+            )
+
         traced = _attempt(jaxpr, trace, context)
         if traced is not None:
             jaxpr, consts = traced
@@ -564,8 +591,7 @@ def _run(
     if reason := _find_obstacle(meshes, args):
         context.record(make_site(matmul, "skipped", reason=reason))
         return call(jaxpr, *args)
-    mesh = partitioner.infer_mesh(jaxpr, shardings)
-    assert mesh is not None
+    mesh = partitioner.describe_mesh(meshes[0])
 
     ins = _convert_shardings(jaxpr.invars, shardings, mesh)
     outs = _convert_shardings(jaxpr.outvars, out_shardings, mesh)
@@ -605,12 +631,6 @@ def _evaluate(jaxpr: Jaxpr, *args: object) -> list[Any]:
         raise _EvaluationError(error) from error
 
 
-def _trace_rings(
-    jaxpr: Jaxpr, args: Sequence[Any], context: Context
-) -> tuple[Jaxpr, list[Any]]:
-    return _compat.trace(lambda *xs: interpreter.evaluate(jaxpr, (), xs, context), args)
-
-
 def _find_obstacle(
     meshes: Sequence[Mesh | AbstractMesh], args: Sequence[object]
 ) -> str:
@@ -624,14 +644,13 @@ def _find_obstacle(
 
 
 def _attempt[T](
-    jaxpr: Jaxpr, rewrite: Callable[[Context], T], context: Context, devices: int = 1
+    jaxpr: Jaxpr, rewrite: Callable[[Context], T], context: Context
 ) -> T | None:
     """Runs `rewrite` and records its sites; returns None to keep the original jaxpr.
 
-    The original is kept if the rewrite raises an error, if it overlaps nothing, or if
-    mode "auto" rejects the rewrite as a whole. `devices` is as for `reject_rewrite`.
+    The original is kept if the rewrite raises an error, or if it overlaps nothing.
     """
-    # Sites are held back, since the rewrite may yet fail or be rejected as a whole.
+    # Sites are held back, since the rewrite may yet fail.
     sites: list[Site] = []
     record = sites.append
     try:
@@ -641,8 +660,6 @@ def _attempt[T](
         context.record(interpreter.describe_failure(jaxpr, error))
         return None
     record = context.record
-    if reason := reject_rewrite(sites, jaxpr, context.policy, devices):
-        sites = revert_sites(sites, reason)
     for site in sites:
         record(site)
     return result if any(site.form in OVERLAPPED_FORMS for site in sites) else None
@@ -681,10 +698,9 @@ def _partition(
         )
         pairs = zip(copies, inlined.invars[len(ins) - len(copies) :], strict=True)
         gathers: Any = {(inlined.invars[c.index], c.sharding): v for c, v in pairs}
-        rewriter = _RegionRewriter(context, mesh.devices)
-        rewriter = partitioner.adapt_to_manual_code(rewriter, inlined)
-        partitioner.report_guessed_weights(inlined, ins, shardings, mesh, rewriter)
-        rewritten = partitioner.partition(inlined, shardings, mesh, rewriter, gathers)
+        context = partitioner.adapt_to_manual_code(context, inlined)
+        partitioner.report_guessed_weights(inlined, ins, shardings, mesh, context)
+        rewritten = partitioner.partition(inlined, shardings, mesh, context, gathers)
         if not mesh.explicit:
             rewritten = partitioner.constrain_pads(rewritten, mesh)
         # Several residuals may be the same variable, and each gets its gathered copy.
@@ -701,46 +717,4 @@ def _partition(
             rewritten=rewritten.replace(outvars=outvars), copies=gathered
         )
 
-    return _attempt(jaxpr, rewrite, context, mesh.devices) or kept
-
-
-class _RegionRewriter:
-    """The `partitioner.Rewriter` that puts rings into regions."""
-
-    def __init__(self, context: Context, devices: int):
-        self.context = context
-        self.devices = devices
-
-    def rewrite_region(self, offer: partitioner.Offer, times: int) -> JaxprEqn | None:
-        traces = self.context.traces
-        hidden_by = 0.0
-        if self.context.policy.mode == "auto":
-            hidden_by = independent_flops(offer.jaxpr, offer.indices) / self.devices
-        if (offer.key, hidden_by) not in traces:
-            traces[offer.key, hidden_by] = self._trace(offer, hidden_by)
-        call, sites = traces[offer.key, hidden_by]
-        for site in sites:
-            self.context.record(site._replace(times=times))
-        return call
-
-    def _trace(
-        self, offer: partitioner.Offer, hidden_by: float
-    ) -> tuple[JaxprEqn | None, list[Site]]:
-        sites: list[Site] = []
-        context = self.context._replace(record=sites.append, hidden_by=hidden_by)
-        avals = [_compat.abstract_arg(v.aval) for v in offer.inputs]
-        explicit, consts = _compat.trace(offer.fn, avals)
-        closed = jax.make_jaxpr(
-            lambda *xs: interpreter.evaluate(explicit, (), [*consts, *xs], context)
-        )(*avals)
-        if not any(site.form in OVERLAPPED_FORMS for site in sites):
-            return None, sites
-        return _compat.make_jit_eqn(*_compat.open_jaxpr(closed), "region"), sites
-
-    def report_skipped(self, eqn: JaxprEqn, reason: str) -> None:
-        self.context.record(make_site(eqn, "skipped", reason=reason))
-
-    def report_fsdp(self, eqn: JaxprEqn, weights: Atom) -> None:
-        what = f"all-gather to {weights.aval.str_short(short_dtypes=True)}"
-        where = _compat.source_location(eqn)
-        self.context.record(Site(what, where, "plain", reason=FSDP_GATHER))
+    return _attempt(jaxpr, rewrite, context) or kept

@@ -23,7 +23,6 @@ def list_modes(mesh: Mesh) -> list[str]:
     if mesh.shape["tensor"] > 1:
         other_ring = "ring-saved" if platform == "tpu" else "ring-regather"
         modes += ["plain", "ring", other_ring, "bidirectional"]
-        modes += [] if platform == "cpu" else ["auto"]
         modes += ["ring-memcpy"] if has_local_gpu_rings(mesh) else []
     return modes
 

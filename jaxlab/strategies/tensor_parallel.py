@@ -30,9 +30,8 @@ _SAVE_GATHERED = {"ring-saved": True, "ring-memcpy": True, "ring-regather": Fals
 class ManualGradient(NamedTuple):
     """A gradient function with manual collectives, and what it needs from XLA."""
 
-    gradient: Gradient | None
-    """`(params, batch[, frozen]) -> (gradient, loss)` over the full mesh; None if mode
-    "auto" leaves the collectives to XLA, for the reasons in `report`."""
+    gradient: Gradient
+    """`(params, batch[, frozen]) -> (gradient, loss)` over the full mesh."""
     report: Callable[[], Any] | None
     """Returns `overlap.explain`'s report; None if nothing is overlapped."""
     compiler_options: dict[str, Any] | None
@@ -102,8 +101,6 @@ def build_manual_gradient(
         overlapped, report, compiler_options = _overlap_forward(
             mode, forward, weights, weight_specs, mesh, (1, rows, length)
         )
-    if mode == "auto" and report is not None and not report().rewritten:
-        return ManualGradient(None, report, None)
 
     def apply_variables(
         variables: dict[str, optax.Params],
@@ -139,8 +136,6 @@ def _overlap_forward(
 ) -> tuple[Apply, Callable[[], Any], dict[str, Any] | None]:
     """Returns the overlapped forward pass, its report, and the XLA options."""
     from jaxlab import overlap
-    from jaxlab.overlap.analysis.cost_model import find_hardware
-    from jaxlab.overlap.policy import reject_manual_collectives, revert_sites
     from jaxlab.overlap.transform import plan_rewrite
     from jaxlab.overlap.tuning.xla_options import COPY_ENGINES, merge_options
 
@@ -156,7 +151,6 @@ def _overlap_forward(
         save_gathered=_SAVE_GATHERED.get(mode),
         chunks=2 if device.platform == "tpu" else 1,  # see matmul_reduce_scatter
         axes=(collectives.TENSOR,),
-        hardware=find_hardware(device.device_kind),
     )
 
     def local_logits(params: optax.Params, tokens_abt: jax.Array) -> jax.Array:
@@ -171,13 +165,7 @@ def _overlap_forward(
     @cache
     def report() -> overlap.Explanation:
         # All collectives are manual here, so tracing finds them without compilation.
-        explanation = plan_rewrite(logits, *args, policy=policy)
-        if mode != "auto" or not explanation.rewritten:
-            return explanation
-        jaxpr: Any = jax.make_jaxpr(logits)(*args).jaxpr
-        if reason := reject_manual_collectives(explanation.sites, jaxpr):
-            return overlap.Explanation(tuple(revert_sites(explanation.sites, reason)))
-        return explanation
+        return plan_rewrite(logits, *args, policy=policy)
 
     options = None
     if device.platform == "gpu":

@@ -20,6 +20,17 @@ def test_only_the_fastest_baseline_is_timed_to_the_end():
     assert times == {"off": [3.0] * 3, "plain": [2.0] * 5, "ring": [1.0] * 5}
 
 
+def test_each_moment_of_a_profile_counts_once():
+    spans = {
+        "transfers": [[2, 6]],
+        "matmuls": [[0, 3], [5, 8]],
+        "copies": [[7, 9], [12, 13]],
+    }
+    summary = links.summarize_profile(spans)
+    assert summary["in_transfers_ms"] == 4
+    assert summary["link_idle_ms"] == {"matmuls": 4, "copies": 2, "nothing": 3}
+
+
 @pytest.mark.campaign
 @pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() > 0 or not shutil.which("tc"), reason="needs root, tc")

@@ -187,20 +187,19 @@ def test_function_without_any_ring_is_reported(fn, policy, reason):
 
 
 @pytest.mark.parametrize("option", [{"mode": "rings"}, {"chunks": 0}, {"axes": "tp"}])
-def test_invalid_policy_is_reported_at_the_users_line(option, pytestconfig):
+def test_invalid_policy_is_an_error(option, pytestconfig):
     if pytestconfig.getoption("check_types"):
         pytest.skip("the type checks intercept the call")
     ((name, value),) = option.items()
-    with pytest.warns(UserWarning, match=f"Policy.{name} is {value!r}") as records:
+    with pytest.raises(ValueError, match=f"Policy.{name} is {value!r}"):
         Policy(**option)
-    assert records[0].filename == __file__
 
 
 @pytest.mark.parametrize("fn", [mlp, manual()])
 def test_default_policy_logs_a_warning_if_it_changes_nothing(fn, caplog):
     jax.eval_shape(overlap(fn), *ARGS)
     (record,) = caplog.records
-    assert record.levelname == "WARNING" and "unchanged: on CPU" in record.message
+    assert record.levelname == "WARNING" and "call tune" in record.message
 
 
 def test_nothing_is_reported_on_a_mesh_of_one_device():

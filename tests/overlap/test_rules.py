@@ -21,7 +21,7 @@ from jax.sharding import PartitionSpec as P
 
 from jaxlab.overlap import Policy, primitives, transform
 from jaxlab.overlap.policy import OVERLAPPED_FORMS
-from jaxlab.overlap.rewriting import epilogue, rowwise
+from jaxlab.overlap.rewriting import rowwise
 from jaxlab.overlap.spmd import partitioner, sharding_rules
 from tests.overlap.support.operations import ELEMENTWISE, OPERATIONS, STRUCTURAL
 from tests.overlap.support.programs import compiled
@@ -353,7 +353,7 @@ def test_operations_cover_each_rule_and_parameter():
                 ):
                     assert not obstacle or "empty" in obstacle
     rules = {*sharding_rules.RULES, *sharding_rules.ELEMENTWISE}
-    rules |= {*rowwise.RULES, *epilogue.ELEMENTWISE} - {"expand_dims"}
+    rules |= {*rowwise.RULES, *rowwise.RESHAPES, *rowwise.ELEMENTWISE} - {"expand_dims"}
     # Programs and their gradients have the last two anyway.
     assert rules - {*values} <= {"dot_general", "add_any"}
     assert rules <= {*primitives.PARAMETERS}

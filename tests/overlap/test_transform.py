@@ -1,7 +1,5 @@
 """Tests that `overlap` preserves values and gradients, and what `explain` reports."""
 
-import re
-
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -11,7 +9,6 @@ from jax.sharding import AxisType
 from jax.sharding import PartitionSpec as P
 
 from jaxlab.overlap import OverlapSkipped, Policy, explain, overlap
-from jaxlab.overlap.analysis.cost_model import V5E
 from tests.overlap.support.programs import compiled
 from tests.support.cases import campaign, slow_after
 
@@ -39,6 +36,19 @@ def reshaped(x, up, down, bias):
     h = gather(x.reshape(-1, 2, 4)).reshape(-1, 8) @ up
     y = (jnp.tanh(h) @ down).reshape(-1, 2, 8)
     return scatter(y).reshape(-1, 8)
+
+
+def flattened(x, up, down, bias):
+    """Merges the batch in front of the gathered dimension, as for a 2-D matmul."""
+    tokens = lax.all_gather(x.reshape(2, -1, 8), "t", axis=1, tiled=True).reshape(-1, 8)
+    y = (jnp.tanh(tokens @ up) @ down).reshape(2, -1, 8)
+    return lax.psum_scatter(y, "t", scatter_dimension=1, tiled=True).reshape(-1, 8)
+
+
+def flattened_and_scaled(x, up, down, bias):
+    tokens = lax.all_gather(x.reshape(2, -1, 8), "t", axis=1, tiled=True).reshape(-1, 8)
+    y = (2 * (jnp.tanh(jnp.sin(tokens) @ up) @ down)).reshape(2, -1, 8)
+    return lax.psum_scatter(y, "t", scatter_dimension=1, tiled=True).reshape(-1, 8)
 
 
 def biased(x, up, down, bias):
@@ -129,6 +139,8 @@ FUNCTIONS = [
     mlp,
     transposed,
     reshaped,
+    flattened,
+    flattened_and_scaled,
     biased,
     qkv,
     gated,
@@ -207,72 +219,14 @@ def test_no_gather_or_scatter_remains(f):
     assert ("all_gather" in text) == (f in (summed, adds_gathered))
 
 
-def upcast(x, up, down, bias):
-    """Upcasts a bfloat16 matmul's output, as before RoPE or a loss."""
-    y = (gather(x).astype(jnp.bfloat16) @ up.astype(jnp.bfloat16)).astype(jnp.float32)
-    return scatter(jnp.sort(y) @ down)
-
-
-def shared(x, up, down, bias):
-    """Also uses the matmul outputs elsewhere, so fusing would write three arrays."""
-    gate, value = (gather(x) @ w for w in (up, jnp.sin(up)))
-    return scatter((jnp.tanh(gate) * value + jnp.sort(gate) + jnp.sort(value)) @ down)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("f", "name", "blocks"),
-    [
-        (mlp, "tanh", True),
-        (gated, "logistic", True),
-        (transposed, "tanh", True),
-        (shared, "tanh", False),
-        (upcast, "convert_element_type", False),
-    ],
-    ids=lambda x: getattr(x, "__name__", None),
-)
-def test_epilogue_is_fused_only_if_it_writes_no_more(f, name, blocks):
-    args = arguments(4)
-    ring = on_mesh(overlap(f, policy=RING, on_skip="error"), 4)
-    text = str(jax.make_jaxpr(ring)(*args))
-    # A block has 4 of the 16 rows, and 3 columns.
-    shapes = re.findall(rf"f32\[([\d,]+)\]\S* = {name}\b", text)
-    rows = {max(map(int, shape.split(","))) for shape in shapes}
-    assert rows == ({4} if blocks else {16}), shapes
-    if f is not upcast:  # XLA may skip intermediate roundings to bfloat16
-        assert_close(compiled(ring)(*args), compiled(on_mesh(f, 4))(*args))
-
-
-def test_auto_keeps_the_baseline_on_cpu():
+def test_auto_keeps_the_baseline_until_tuned():
     baseline, args = on_mesh(mlp, 4), arguments(4)
     lines = []
     report = explain(baseline, *args, log=lines.append)
     assert [s.form for s in report.sites] == ["plain", "plain"]
     assert "0 of 2 collectives are overlapped" in lines[0]
-    assert "on CPU the gain depends on the links: measure with" in lines[0]
+    assert "unless jaxlab.overlap.tune has measured" in lines[0]
     assert_close(compiled(overlap(baseline))(*args), compiled(baseline)(*args))
-
-
-def test_auto_reports_predictions_when_no_ring_wins():
-    baseline, args = on_mesh(mlp, 4), arguments(4)
-    lines = []
-    policy = Policy(hardware=V5E)
-    report = explain(baseline, *args, policy=policy, log=lines.append)
-    assert all(s.seconds == s.plain_seconds for s in report.sites)
-    assert "predicted" in lines[0] and not report.rewritten
-
-
-def test_auto_overlaps_when_a_ring_is_predicted_to_win():
-    specs = (P("t"), P(None, "t"), P("t"), P())
-    mesh = jax.make_mesh((8,), ("t",), axis_types=(AxisType.Auto,))
-    baseline = jax.shard_map(mlp, mesh=mesh, in_specs=specs, out_specs=P("t"))
-    shapes = ((8192, 8192), (8192, 28672), (28672, 8192), (8192,))
-    avals = [jax.ShapeDtypeStruct(s, jnp.bfloat16) for s in shapes]
-    report = explain(
-        baseline, *avals, policy=Policy(hardware=V5E), log=lambda text: None
-    )
-    assert len(report.rewritten) == 2
-    assert all(s.seconds < s.plain_seconds for s in report.rewritten)
 
 
 def used_twice(x, up, down, bias):

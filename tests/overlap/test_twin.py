@@ -1,4 +1,4 @@
-"""`overlap(step)` behaves as the jitted step does, and costs no more unless it warns.
+"""`overlap(step)` behaves as the jitted step does, and costs no more.
 
 The oracle is the step itself, and XLA's program for it.
 """
@@ -26,7 +26,7 @@ from jaxlab.overlap import (
     _compat,
     collective_matmul,
     explain,
-    jitted_call,
+    exposed,
     overlap,
     schedule_report,
     tune,
@@ -38,6 +38,7 @@ from tests.overlap.tuning.planted import plant_times
 from tests.support.cases import campaign, campaign_except, slow_after
 
 MLP = Network()
+LOOPS = "scanned", "rematerialized"
 OPTIONS = {"xla_gpu_enable_latency_hiding_scheduler": True}
 
 
@@ -182,8 +183,9 @@ def compare(case, rings, powers=(1, 1, 1)):
     actual, counts = train(overlap(step, policy=RING), make_state(), case, powers)
     assert rings
     assert_same_calls(actual, expected)
-    # Whenever the step compiles, `overlap` compiles XLA's program and its own.
-    assert all(n <= 2 * m for n, m in zip(counts, baseline, strict=True)), counts
+    # Around a loop, only XLA's own program may tell how the gradients are sharded.
+    programs = 2 if case.network.layers in LOOPS else 1
+    assert all(n <= programs * m for n, m in zip(counts, baseline, strict=True)), counts
 
 
 CASES = {
@@ -240,7 +242,6 @@ def test_bound_nnx_method_updates_its_module(rings):
 @pytest.mark.slow
 @pytest.mark.campaign
 @pytest.mark.seeds(0, 1, 2, 3)
-@pytest.mark.filterwarnings("ignore:with rings, .* (sends|needs)")
 def test_random_step_behaves_as_its_jit(seed, rings):
     """CI runs `test_step_keeps_the_options_of_its_jit`."""
     compare(draw_case(seed), rings)
@@ -300,16 +301,62 @@ def test_step_without_rings_compiles_once_and_keeps_its_layout(policy):
     assert len(names) == 1 and y.format == step(*args).format
 
 
-def test_only_the_program_that_never_runs_is_unoptimized(monkeypatch):
-    calls, compile_lowered = [], jax.stages.Lowered.compile
+@pytest.mark.parametrize("axis_type", [AxisType.Auto, AxisType.Explicit])
+def test_first_call_compiles_one_program(axis_type, rings):
+    is_explicit = axis_type == AxisType.Explicit
+    annotate = jax.reshard if is_explicit else lax.with_sharding_constraint
 
-    def record(lowered, options=None):
-        calls.append(("collective_permute" in lowered.as_text(), options))
-        return compile_lowered(lowered, options)
+    @jax.jit
+    def step(x, w, key):
+        return annotate(x, P()) @ w, jax.random.fold_in(key, 1), x.reshape(4, 2, 8)
 
-    monkeypatch.setattr(jax.stages.Lowered, "compile", record)
-    with_rings(jax.jit(project))(*make_projection_args())
-    assert calls == [(False, jitted_call.UNOPTIMIZED), (True, None)]
+    with jax.set_mesh(jax.make_mesh((4,), ("t",), (axis_type,))):
+        x = np.eye(8, dtype="f4")
+        args = *jax.device_put((x, x), (P("t"), P(None, "t"))), jax.random.key(0)
+        with record_compilations() as names:
+            results = with_rings(step)(*args)
+        assert len(names) == 1 and rings
+        for ours, xlas in zip(results, step(*args), strict=True):
+            assert ours.sharding.is_equivalent_to(xlas.sharding, xlas.ndim)
+
+
+def test_result_on_a_part_of_an_axis_is_sharded_as_by_xla(rings):
+    step = jax.jit(lambda x, w: (project(x, w), x.reshape(2, 8, -1)))
+    args = make_projection_args()
+    for ours, xlas in zip(with_rings(step)(*args), step(*args), strict=True):
+        assert ours.sharding.is_equivalent_to(xlas.sharding, xlas.ndim)
+    assert rings
+
+
+def test_results_keep_their_shardings_without_shardys_bindings(monkeypatch, rings):
+    find = _compat.find_private
+    monkeypatch.setattr(
+        _compat, "find_private", lambda name: None if "sdy" in name else find(name)
+    )
+    step = jax.jit(project)
+    args = make_projection_args()
+    assert with_rings(step)(*args).sharding == step(*args).sharding and rings
+
+
+@pytest.mark.slow
+@pytest.mark.seeds(0, 2, 3)
+@pytest.mark.parametrize("updates", [False, True])
+def test_results_of_a_random_step_are_sharded_as_by_xla(seed, updates):
+    network = draw_network(seed)
+
+    @jax.jit
+    def step(weights, x):
+        grads = jax.grad(network.compute_loss)(weights, x)
+        return jax.tree.map(jnp.subtract, weights, grads) if updates else grads
+
+    args = network.make_arguments()
+    with record_compilations() as names:
+        actual = overlap(step, policy=RING, on_skip="ignore")(*args)
+    assert len(names) == 1 or (network.layers in LOOPS and not updates)
+    expected = step(*args)
+    for name, x in expected.items():
+        assert actual[name].sharding.is_equivalent_to(x.sharding, x.ndim)
+        np.testing.assert_allclose(actual[name], x, atol=1e-4 * np.abs(x).max())
 
 
 def test_function_that_is_not_jitted_is_reported_once(caplog):
@@ -384,30 +431,72 @@ def test_small_operand_is_gathered_rather_than_a_large_result_summed(sharded):
     assert ours.sent_bytes <= xlas.sent_bytes
 
 
-def test_rings_that_send_more_than_xla_are_reported():
-    """XLA computes and gathers `tanh(x)` once, but cannot merge a gather and a ring."""
+def gather_twice(operation):
+    """XLA gathers the operand once, but cannot merge a gather and a ring."""
 
     @jax.jit
     def step(x, w):
-        again = lax.with_sharding_constraint(jnp.tanh(x), MLP.on())
-        return project(jnp.tanh(x), w), again
+        again = lax.with_sharding_constraint(operation(x), MLP.on())
+        return project(operation(x), w), again
 
+    return step
+
+
+def test_operand_that_is_computed_twice_is_sent_once():
+    step = gather_twice(lambda x: jnp.tanh(2 * x))
+    args = make_projection_args()
+    report = explain(step, *args, policy=RING, log=len)
+    assert report.rewritten and not report.excess
+    assert_same(with_rings(step)(*args), step(*args))
+
+
+def test_explain_reports_rings_that_send_more_than_xla():
     x, w = make_projection_args()
+    report = explain(gather_twice(jnp.sort), x, w, policy=RING, log=len)
     gather = x.nbytes * 3 // 4
-    reason = rf"sends {2 * gather:,} bytes \(XLA's program: {gather:,}\)"
-    with pytest.warns(OverlapSkipped, match=reason):
-        results = overlap(step, policy=RING)(x, w)
-    np.testing.assert_allclose(results[0], step(x, w)[0], atol=1e-5)
-    with pytest.raises(ValueError, match=reason):
-        with_rings(step)(x, w)
+    assert f"sends {2 * gather:,} bytes (XLA's program: {gather:,})" in str(report)
+
+
+@pytest.mark.parametrize("is_faster", [True, False])
+def test_default_mode_takes_what_tune_has_measured(
+    is_faster, rings, monkeypatch, tmp_path, caplog
+):
+    monkeypatch.setenv("JAXLAB_CACHE", str(tmp_path))
+    step = jax.jit(project)
+    args = make_projection_args()
+    overlap(step)(*args)
+    assert not rings and "call tune" in caplog.text
+    with plant_times(ring=0.5 if is_faster else 2.0):
+        tune(step, *args, candidates={"ring": RING}, seconds=0, log=None)
+    rings.clear()
+    caplog.clear()
+    assert_same(overlap(step)(*args), step(*args))
+    assert bool(rings) == is_faster and "call tune" not in caplog.text
+
+    rings.clear()
+    overlap(step)(args[0], args[1][:, :8])  # other shapes were not measured
+    for path in (tmp_path / "overlap").iterdir():
+        path.write_text('{"policy": 1}')
+    assert_same(overlap(step)(*args), step(*args))
+    assert not rings and "ignoring the tuning result" in caplog.text
+
+
+def test_gathers_of_fsdp_get_one_line(caplog):
+    network = Network("gated", data=2, fsdp=True, layers="unrolled")
+    step = jax.jit(network.compute_loss)
+    args = network.make_arguments()
+    assert str(explain(step, *args, policy=RING, log=len)).count("FSDP") == 1
+    with caplog.at_level("INFO", "jaxlab.overlap"):
+        overlap(step, policy=RING)(*args)
+    assert sum("all-gather" in message for message in caplog.messages) == 1
 
 
 def test_program_that_holds_more_than_xla_is_reported():
     x = jax.ShapeDtypeStruct((64, 2), "float32")
     large = jax.jit(lambda x: (x @ x.T) @ x).lower(x).compile()
     small = jax.jit(lambda x: x @ (x.T @ x)).lower(x).compile()
-    assert "temporary memory" in jitted_call._describe_excess(large, small, rings=[])
-    assert not jitted_call._describe_excess(small, large, rings=[])
+    assert "temporary memory" in exposed.describe_excess(large, small, rings=[])
+    assert not exposed.describe_excess(small, large, rings=[])
 
 
 def check_costs(network, inside):

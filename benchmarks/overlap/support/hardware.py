@@ -13,7 +13,7 @@ from jax import lax
 from jax.sharding import AxisType, Mesh, PartitionSpec
 from jax.typing import DTypeLike
 
-from jaxlab.overlap.analysis.cost_model import FORMS, GPU_FORMS, Hardware
+from benchmarks.overlap.support.cost_model import FORMS, GPU_FORMS, Hardware
 
 _BOTH_WAYS_RATIO = 0.75
 """The time of a permute in two directions over that in one, below which they count as
@@ -88,7 +88,6 @@ def measure_hardware(devices: Iterable[Any] | None = None) -> Hardware:
         tile=tile,
         overlaps=not on_cpu or num_processes > 1,
         forms=GPU_FORMS if on_gpu else FORMS,
-        copies_operands=on_gpu,
     )
 
 

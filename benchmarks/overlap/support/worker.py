@@ -9,6 +9,7 @@ import json
 import os
 import pickle
 import re
+import resource
 import sys
 import tempfile
 import time
@@ -22,13 +23,18 @@ from jax.experimental import serialize_executable
 
 from benchmarks.common import namespaces
 from benchmarks.overlap.support.workloads import CASES
+from jaxlab.overlap.analysis import hlo
 from jaxlab.overlap.collective_matmul import concurrency
+from jaxlab.overlap.collective_matmul.permute import RING_NAME
 from jaxlab.overlap.tuning.consensus import all_gather
 from jaxlab.parallel.cpu_dispatch import reserve_transfer_threads
 
 OPTIONS = {"memory": {"xla_cpu_scheduler_type": "CPU_SCHEDULER_TYPE_MEMORY_OPTIMIZED"}}
 TRANSFER = re.compile(r"ppermute|psum|pmax|all[-_]|reduce[-_]scatter|collective")
 MATMUL = re.compile(r"dot|ynn_fusion")
+COPY = re.compile(
+    r"(wrapped_)?((bitcast|broadcast|concatenate|copy|transpose|\S*slice)_?)+(fusion)?\b"
+)
 BLOCK_BYTES = 2**18
 
 
@@ -81,12 +87,21 @@ class Worker:
         self.time(arm)
         return namespaces.bytes_sent(os.getpid()) - before
 
+    def count_cpu(self, arm: str) -> list[float]:
+        """Returns a call's CPU milliseconds in the process, and in the kernel."""
+        args = self._copy_donated(arm)
+        before = resource.getrusage(resource.RUSAGE_SELF)
+        _time_call(self.arms[arm], *args)
+        after = resource.getrusage(resource.RUSAGE_SELF)
+        seconds = after.ru_utime - before.ru_utime, after.ru_stime - before.ru_stime
+        return [1e3 * x for x in seconds]
+
     def send(self, size: int) -> list[float]:
         """Times permutes of `size` bytes in all, without any computation."""
         return _time_call(_build_permutes(), round(size / BLOCK_BYTES))
 
     def profile(self, arm: str) -> dict[str, list[list[float]]]:
-        """Returns the milliseconds at which transfers and matmuls start and end."""
+        """Returns the milliseconds at which operations start and end, by kind."""
         options = jax.profiler.ProfileOptions()
         options.python_tracer_level = 0
         with tempfile.TemporaryDirectory() as folder:
@@ -100,16 +115,25 @@ class Worker:
             for line in plane.lines
             for event in line.events
         )
-        spans, running = {"transfers": [], "matmuls": []}, {}
+        computations = hlo.parse(self.arms[arm].as_text()).computations.values()
+        instructions = {name: x for body in computations for name, x in body.items()}
+        has_rings = any(RING_NAME in x.attributes for x in instructions.values())
+        kinds = "transfers", "matmuls", "other_matmuls", "copies", "other"
+        spans, running = {kind: [] for kind in kinds}, {}
         for start, end, name in events:
-            if TRANSFER.match(name):
+            instruction = instructions.get(name)
+            if name in running:  # too late if its thread first ran a transfer
+                running.pop(name)[1] = start
+            elif instruction is None or instruction.op in ("call", "while"):
+                continue
+            elif TRANSFER.match(name):
                 spans["transfers"].append([start, end])
             elif MATMUL.match(name):  # it is only launched here
-                spans["matmuls"].append(
-                    running.setdefault(f"end: {name}", [start, end])
-                )
-            elif name in running:  # too late if its thread first ran a transfer
-                running.pop(name)[1] = start
+                is_own = RING_NAME in instruction.attributes or not has_rings
+                span = running.setdefault(f"end: {name}", [start, end])
+                spans["matmuls" if is_own else "other_matmuls"].append(span)
+            else:
+                spans["copies" if COPY.match(name) else "other"].append([start, end])
         first = min(start for kind in spans.values() for start, _ in kind)
         return {k: (np.array(v) - first).round(1).tolist() for k, v in spans.items()}
 

@@ -62,9 +62,9 @@ def build_sublayer(gathers: bool, backward: bool, mode: str) -> Workload:
     return Workload(fn, mesh, abstract, lambda: tuple(map(_sample, abstract)))
 
 
-def build_train_step(mode: str) -> Workload:
+def build_train_step(mode: str, fsdp: int = 1) -> Workload:
     """Builds the step of `jaxlab train`, with its loss and AdamW."""
-    program = build_program(_parse_run(mode), 256)
+    program = build_program(_parse_run(mode, fsdp), 256)
 
     def make_args():
         state = jax.tree.map(partial(_sample, scale=0.0), program.abstract)
@@ -136,6 +136,7 @@ CASES = {
     "gather_gradient": Case(partial(build_sublayer, True, True)),
     "scatter_gradient": Case(partial(build_sublayer, False, True)),
     "train_step": Case(build_train_step, ("off", "plain")),
+    "train_step_fsdp": Case(partial(build_train_step, fsdp=2), ("off", "plain")),
     "smollm2": Case(build_public_model, ("off", "plain"), 3),  # it has 3 KV heads
     **{
         f"width_{n}": Case(partial(build_public_model, width=n), ("off", "plain"), 3)
@@ -144,8 +145,9 @@ CASES = {
 }
 
 
-def _parse_run(mode: str) -> Any:
-    flags = f"--mesh.tensor {jax.device_count()} --parallel.overlap {mode}"
+def _parse_run(mode: str, fsdp: int = 1) -> Any:
+    tensor = jax.device_count() // fsdp
+    flags = f"--mesh.fsdp {fsdp} --mesh.tensor {tensor} --parallel.overlap {mode}"
     return config.parse(f"{TRAIN_FLAGS} {flags}".split())
 
 

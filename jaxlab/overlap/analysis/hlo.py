@@ -73,6 +73,7 @@ class Module(NamedTuple):
 
 
 _LINE = re.compile(r"^\s+(?:ROOT )?%?([\w.-]+) = (.*)$")
+_WITHOUT_NESTING = re.compile(r"([^( ]\S*) ([\w-]+)\(([^()]*)\)(.*)")
 _HEAD = re.compile(r"^(ENTRY )?%?([\w.-]+) \(.*\{\s*$")
 
 
@@ -96,6 +97,8 @@ def parse(text: str) -> Module:
 
 def parse_instruction(name: str, rest: str) -> Instruction:
     """Parses the text after `name = `."""
+    if simple := _WITHOUT_NESTING.match(rest):  # a faster way, for most of them
+        return Instruction(name, *simple.groups())
     shape, rest = _split_parens(rest) if rest.startswith("(") else rest.split(" ", 1)
     op, _, _ = rest.strip().partition("(")
     arguments, attributes = _split_parens(rest.strip()[len(op) :])

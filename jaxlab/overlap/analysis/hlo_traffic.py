@@ -9,8 +9,6 @@ import math
 import re
 from typing import Literal, NamedTuple
 
-from jaxlab.overlap.analysis.calibration import Transport
-from jaxlab.overlap.analysis.cost_model import Hardware
 from jaxlab.overlap.analysis.hlo import Computation, Instruction, Module, array_bytes
 from jaxlab.overlap.analysis.hlo_collectives import KINDS
 
@@ -95,7 +93,7 @@ def _classify_wrapper(module: Module, outer: Instruction) -> CollectivePart | No
 
 def sent_bytes(module: Module, part: CollectivePart) -> int:
     """Returns the bytes that one device sends for a collective, assuming a ring."""
-    group_size = _group_size(module, part.instruction)
+    group_size = count_group(module, part.instruction)
     shapes = [part.body[n].shape for n in part.instruction.operands if n in part.body]
     if part.kind == "ragged-all-to-all":
         shapes = shapes[:1]  # the other operands are offsets and sizes
@@ -113,7 +111,7 @@ def sent_bytes(module: Module, part: CollectivePart) -> int:
     return round(size * factors.get(part.kind, 1))
 
 
-def _group_size(module: Module, inst: Instruction) -> int:
+def count_group(module: Module, inst: Instruction) -> int:
     """Returns a collective's replica group size."""
     listed = re.search(r"replica_groups=\{\{([\d,]+)\}", inst.attributes)
     if listed:
@@ -126,36 +124,3 @@ def _group_size(module: Module, inst: Instruction) -> int:
         return math.prod(int(part or mesh[axis]) for axis, part in axes)
     counted = re.search(r"replica_groups=\[\d+,(\d+)\]", inst.attributes)
     return int(counted[1]) if counted else module.devices
-
-
-def transfer_time(
-    module: Module, part: CollectivePart, hardware: Hardware
-) -> tuple[float, tuple[int, ...]]:
-    """Returns a collective's duration in isolation, and its link directions (1, -1)."""
-    sent = sent_bytes(module, part)
-    inst = part.instruction
-    dirs = (1, -1) if hardware.both_ways else (1,)
-    steps = 1
-    if part.kind == "collective-permute" and hardware.both_ways:
-        pair = re.search(r"source_target_pairs=\{\{(\d+),(\d+)\}", inst.attributes)
-        shift = int(pair[2]) - int(pair[1]) if pair else 1
-        dirs = (1,) if 0 < shift % module.devices <= module.devices // 2 else (-1,)
-    elif part.kind in ("all-gather", "reduce-scatter", "all-reduce"):
-        passes = 2 if part.kind == "all-reduce" else 1
-        steps = (_group_size(module, inst) - 1) * passes
-    ideal = sent / len(dirs) / hardware.link_rate
-    rates = hardware.calibration
-    if rates is None or not sent:
-        return ideal + steps * hardware.latency, dirs
-    if part.kind == "collective-permute":
-        return find_transport(part, hardware).seconds(ideal), dirs
-    return rates.collective_seconds(part.kind, _group_size(module, inst), ideal), dirs
-
-
-def find_transport(part: CollectivePart, hardware: Hardware) -> Transport:
-    """Returns the transport of a collective on calibrated hardware."""
-    assert hardware.calibration is not None
-    is_marked = "COLLECTIVES_PEER_MEMORY" in part.instruction.attributes
-    if part.kind == "collective-permute" and (is_marked or hardware.copy_engines):
-        return hardware.calibration.copy_engines
-    return hardware.calibration.default

@@ -54,9 +54,8 @@ def all_gather_matmul(
         dim: dimension to gather; not the last.
         chunks: for the backward pass; see `matmul_reduce_scatter`.
         bidirectional: send half of each shard in each direction.
-        epilogue: elementwise function, such as `jax.nn.gelu`, applied to each block of
-            the output. It takes one argument per `w`, and may close over arrays that
-            broadcast against a block.
+        epilogue: elementwise function, such as `jax.nn.gelu`, applied to the output.
+            It takes one argument per `w`.
         precision: see `jnp.matmul`.
         preferred_element_type: see `jnp.matmul`.
         return_gathered: also return the gathered `x`.
@@ -92,22 +91,14 @@ def all_gather_matmul(
             x, axis_name, axis=ring.dim, tiled=True, axis_index_groups=ring.groups
         )
         y = tuple(ring.dot(gathered, w) for w in ws)
-        y = y if epilogue is None else epilogue(*y)
     else:
-        constants: tuple[Any, ...] = ()
-        if epilogue is not None:
-            blocks = ring.empty_outputs(x, ws)
-            # A `custom_vjp` cannot differentiate a closure, so the arrays in it, such
-            # as a bias, become arguments.
-            epilogue, hoisted = jax.closure_convert(epilogue, *blocks)
-            constants = cast_varying(hoisted, axis_name)
         (x,) = cast_varying((x,), axis_name)
         ws = cast_varying(ws, axis_name)
-        outputs: Any = gather_ring(
-            ring, epilogue, return_gathered, save_gathered, x, ws, constants
-        )
+        outputs: Any = gather_ring(ring, return_gathered, save_gathered, x, ws)
         y, gathered = outputs
-    if epilogue is None and not isinstance(w, Sequence):
+    if epilogue is not None:
+        y = epilogue(*y)
+    elif not isinstance(w, Sequence):
         (y,) = y
     return (y, gathered) if return_gathered else y
 
@@ -227,13 +218,7 @@ def _make_ring(
     xs, ws, axis_name, dim, chunks, bidirectional, precision, accum_dtype, groups
 ) -> Ring:
     """Validates the arguments and builds the ring."""
-    try:
-        size = lax.axis_size(axis_name)
-    except NameError:
-        raise ValueError(
-            f"axis {axis_name!r} is not bound: collective matmuls run inside "
-            "jax.shard_map"
-        ) from None
+    size = permute.read_axis_size(axis_name)
     if not xs or len(xs) != len(ws):
         raise ValueError(f"got {len(xs)} x and {len(ws)} w; pass one w for each x")
     for x, w in zip(xs, ws, strict=True):

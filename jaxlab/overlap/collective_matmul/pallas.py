@@ -14,8 +14,8 @@ from jax import lax
 from jax.experimental.pallas import tpu as pltpu
 from jax.typing import DTypeLike
 
+from jaxlab.overlap.collective_matmul import permute
 from jaxlab.overlap.collective_matmul.pallas_kernels import LANES, Plan, gather, scatter
-from jaxlab.overlap.collective_matmul.permute import cast_varying, psum_cotangent
 
 
 def _weight_grad(plan: Plan, x: jax.Array, y: jax.Array, like: jax.Array):
@@ -84,7 +84,7 @@ def _all_reduce(plan: Plan, x, w):
 def _all_reduce_backward(plan: Plan, saved, dy):
     """Needs no communication, because dy is replicated."""
     x, w = saved
-    dy = psum_cotangent(dy, plan.axis_name).astype(x.dtype)
+    dy = permute.psum_cotangent(dy, plan.axis_name).astype(x.dtype)
     dx = plan.dot(dy, w.T).astype(x.dtype)
     return dx, _weight_grad(plan, x, dy, w)
 
@@ -207,13 +207,7 @@ def _check_rows(plan: Plan, x: jax.Array) -> None:
 
 def _make_plan(x, w, axis_name, precision, result, tiles, collective_id, interpret):
     """Validates the arguments; returns the plan, and x and w in a common dtype."""
-    try:
-        size = lax.axis_size(axis_name)
-    except NameError:
-        raise ValueError(
-            f"axis {axis_name!r} is not bound: collective matmuls run inside "
-            "jax.shard_map"
-        ) from None
+    size = permute.read_axis_size(axis_name)
     if x.ndim != 2 or w.ndim != 2 or x.shape[1] != w.shape[0]:
         raise ValueError(f"x {x.shape} and w {w.shape} must be [m, k] and [k, n]")
     mesh = jax.sharding.get_abstract_mesh()
@@ -242,15 +236,5 @@ def _make_plan(x, w, axis_name, precision, result, tiles, collective_id, interpr
         interpret = pltpu.InterpretParams()
     dtypes = result, precision
     plan = Plan(axes, axis_index, size, tiles, *dtypes, collective_id, interpret)
-    operands = cast_varying((x.astype(dtype), w.astype(dtype)), axis_name)
-    return plan, *_unify_variance(*operands)
-
-
-def _unify_variance(*arrays: jax.Array) -> list[jax.Array]:
-    """Casts arrays to vary over the same mesh axes, as a Pallas kernel requires."""
-    axes = [jax.typeof(a).manual_axis_type.varying for a in arrays]
-    union = frozenset().union(*axes)
-    return [
-        lax.pcast(a, tuple(union - own_axes), to="varying") if union - own_axes else a
-        for a, own_axes in zip(arrays, axes, strict=True)
-    ]
+    # A Pallas kernel needs operands that vary over the same mesh axes.
+    return plan, *permute.unify_variance((x.astype(dtype), w.astype(dtype)), axis_name)

@@ -18,7 +18,7 @@ of a neighboring collective, and then transposes each one for its matmul.
 """
 
 import functools
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
 import chex
@@ -82,30 +82,23 @@ class Ring(NamedTuple):
         shifts = (sign * self.direction(i) for i in range(len(blocks)))
         return [self.receive(b, shift) for b, shift in zip(blocks, shifts, strict=True)]
 
-    def peer(self, shift: Index) -> jax.Array:
-        """Returns the ring index of the device `shift` steps ahead."""
+    def locate_peers(self) -> Callable[[Index], jax.Array]:
+        """Returns a function that gives the ring index of the device n steps ahead."""
         index = lax.axis_index(self.axis_name)
         if self.groups is not None:
             indices = {device: i for g in self.groups for i, device in enumerate(g)}
             index = jnp.array([indices[device] for device in sorted(indices)])[index]
-        return (index + shift) % self.size
+        # XLA copies cheap arithmetic into each slice that uses the result, and then
+        # compiles other kernels for every step. It leaves a division by a variable
+        # outside, so all steps share their kernels. The added quotient is zero.
+        size = self.size + lax.div(index, jnp.asarray(self.size, index.dtype))
+        return lambda shift: lax.rem(index + shift % self.size, size)
 
     def dot(self, x: jax.Array, w: jax.Array) -> jax.Array:
         """Computes [..., k] @ [k, n]."""
         return jnp.matmul(
             x, w, precision=self.precision, preferred_element_type=self.accum_dtype
         )
-
-    def empty_outputs(self, x: jax.Array, ws: Iterable) -> tuple[jax.Array, ...]:
-        """Allocates, for each `w`, an array like one chunk of `x` times `w`."""
-
-        def matmul(x, w):
-            rows = x.shape[self.dim] // self.num_directions
-            return self.dot(lax.slice_in_dim(x, 0, rows, axis=self.dim), w)
-
-        shapes = [jax.eval_shape(matmul, x, w) for w in ws]
-        pairs = zip(shapes, ws, strict=True)
-        return tuple(self.allocate((x, w), y.shape, y.dtype) for y, w in pairs)
 
     def weight_grad(
         self, x: jax.Array, y: jax.Array, dtype: DTypeLike | None = None
@@ -121,15 +114,17 @@ class Ring(NamedTuple):
     ) -> jax.Array:
         """Slices one chunk of one device's block out of the full array."""
         rows = full.shape[self.dim] // self.size // num_chunks
-        start = (device * num_chunks + chunk) * rows
-        return lax.dynamic_slice_in_dim(full, start, rows, self.dim)
+        start = _locate_chunk(device, chunk, rows * num_chunks, rows)
+        return lax.dynamic_slice_in_dim(
+            full, start, rows, self.dim, allow_negative_indices=False
+        )
 
     def put_chunk(self, full: jax.Array, x: jax.Array, device: Index, chunk: Index):
         """Writes one chunk of one device's block into the full array."""
         rows = x.shape[self.dim]
-        start = device * (full.shape[self.dim] // self.size) + chunk * rows
+        start = _locate_chunk(device, chunk, full.shape[self.dim] // self.size, rows)
         return lax.dynamic_update_slice_in_dim(
-            full, x.astype(full.dtype), start, self.dim
+            full, x.astype(full.dtype), start, self.dim, allow_negative_indices=False
         )
 
     def empty(
@@ -143,11 +138,10 @@ class Ring(NamedTuple):
         return self.allocate(like, tuple(shape), dtype)
 
     def allocate(
-        self, like: chex.ArrayTree, shape: tuple[int, ...], dtype: DTypeLike
+        self, like: jax.Array, shape: tuple[int, ...], dtype: DTypeLike
     ) -> jax.Array:
         """Allocates an uninitialized array that varies over the same axes as `like`."""
-        arrays = jax.tree.leaves(like)
-        vary = {a for x in arrays for a in jax.typeof(x).manual_axis_type.varying}
+        vary = jax.typeof(like).manual_axis_type.varying
         buffer = lax.empty(shape, dtype)
         manual = jax.sharding.get_abstract_mesh().manual_axes
         if not vary or not set(axis_names(self.axis_name)) <= set(manual):
@@ -161,6 +155,12 @@ class Ring(NamedTuple):
         return lax.all_gather(
             shard, self.axis_name, axis=self.dim, tiled=True, **options
         )
+
+
+def _locate_chunk(device: Index, chunk: Index, block_rows: int, rows: int) -> Index:
+    """Returns the first row of a chunk."""
+    start = device * block_rows
+    return start if isinstance(chunk, int) and chunk == 0 else start + chunk * rows
 
 
 def axis_names(axis_name: Axis) -> tuple[str, ...]:
@@ -217,10 +217,11 @@ def circulate_blocks(ring: Ring, x, stationary, visit, results):
     It is called as `results = visit(results, block, stationary, device, chunk)`.
     Operands that all steps share, such as weights, must be passed in `stationary`.
     """
+    peer = ring.locate_peers()
 
     def visit_chunks(s, chunks, stationary, results):
         for chunk, block in enumerate(chunks):
-            device = ring.peer(ring.direction(chunk) * s)
+            device = peer(ring.direction(chunk) * s)
             results = visit(results, block.reshape(shape), stationary, device, chunk)
         return results
 
@@ -247,6 +248,7 @@ def circulate_sums(ring: Ring, compute, ws, side_gather=(None, None, None)):
     `results = visit(results, index)` runs in each of the `size - 1` steps that send.
     """
     x, visit, results = side_gather
+    peer = ring.locate_peers()
     two_phase = ring.phases == 2
     sum_shape = ()
 
@@ -257,13 +259,13 @@ def circulate_sums(ring: Ring, compute, ws, side_gather=(None, None, None)):
         for i in range(per_phase):
             # The sum with the farthest to go starts first, and the device's own shard
             # comes last. T3 staggers the devices' chunks in the same way.
-            position = ring.peer(-ring.direction(i) * (s + 1)), phase * per_phase + i
+            position = peer(-ring.direction(i) * (s + 1)), phase * per_phase + i
             terms.append(compute(position, ws))
         sums = list(map(_as_matrix, terms))
         sum_shape = terms[0].shape
         sums = _add_received(sums, received)
         for chunk, block in enumerate(chunks):
-            device = ring.peer(ring.direction(chunk) * s)
+            device = peer(ring.direction(chunk) * s)
             results = visit(results, block.reshape(shape), device, chunk)
         if visit and x is None and phase == 0 and not (isinstance(s, int) and s == 0):
             results = visit(results, s - 1)
@@ -330,7 +332,7 @@ def tracks_variance(axis_name: Axis) -> bool:
     return bool(jax.typeof(lax.axis_index(axis_name)).manual_axis_type.varying)
 
 
-def cast_varying(arrays: Iterable[jax.Array], axis_name: Axis) -> tuple[jax.Array, ...]:
+def cast_varying(arrays: Iterable[Any], axis_name: Axis) -> tuple[jax.Array, ...]:
     """Casts arrays to varying over the axis, so that their cotangents are summed."""
 
     def cast(x):
@@ -339,6 +341,23 @@ def cast_varying(arrays: Iterable[jax.Array], axis_name: Axis) -> tuple[jax.Arra
         return lax.pcast(x, missing, to="varying") if missing else x
 
     return tuple(map(cast, arrays) if tracks_variance(axis_name) else arrays)
+
+
+def unify_variance(arrays: Sequence[Any], axis_name: Axis) -> tuple[jax.Array, ...]:
+    """Casts arrays to varying over the axis, and over each other's varying axes."""
+    varying = [jax.typeof(x).manual_axis_type.varying for x in arrays]
+    return cast_varying(arrays, tuple(sorted({*axis_names(axis_name)}.union(*varying))))
+
+
+def read_axis_size(axis_name: Axis) -> int:
+    """Returns the size of a manual mesh axis; raises ValueError for any other."""
+    try:
+        return lax.axis_size(axis_name)
+    except NameError:
+        raise ValueError(
+            f"axis {axis_name!r} is not bound: collective matmuls run inside "
+            "jax.shard_map"
+        ) from None
 
 
 def psum_cotangent(

@@ -91,63 +91,27 @@ def _insert_frozen(gradients, ws, marks):
     return tuple(next(remaining) if mark.size > 1 else None for mark in marks)
 
 
-@functools.partial(jax.custom_vjp, nondiff_argnums=(0, 1, 2, 3))
-def gather_ring(ring: Ring, epilogue, keep: bool, save: bool, x, ws, constants):
+@functools.partial(jax.custom_vjp, nondiff_argnums=(0, 1, 2))
+def gather_ring(ring: Ring, keep: bool, save: bool, x, ws):
     """Returns the outputs, and the gathered `x` if `keep`, else None.
 
     With `save`, the backward pass reuses the gathered `x` instead of gathering again.
     """
     # Only the rules of the VJP read it.
     del save
-    results = _gather(ring, epilogue, keep, False, x, ws, constants)
-    return results["y"], results.get("x")
+    return _gather(ring, keep, x, ws)
 
 
-def _gather(ring: Ring, epilogue, keep: bool, pre_epilogue: bool, x, ws, constants):
-    """Returns outputs "y", and optionally gathered "x" and "pre_epilogue" outputs."""
-
-    def allocate(like):
-        return ring.empty(x, ring.size, like.shape[-1], like.dtype)
-
-    outputs = ring.empty_outputs(x, ws)
-    # Allocate only what is needed: the barriers keep all their operands alive.
-    results: dict[str, Any] = {"x": allocate(x)} if keep else {}
-    if epilogue is None:
-        results["y"] = tuple(map(allocate, outputs))
-    else:
-        epilogue_shapes = jax.eval_shape(epilogue, *outputs, *constants)
-        results["y"] = jax.tree.map(allocate, epilogue_shapes)
-        if pre_epilogue:
-            results["pre_epilogue"] = tuple(map(allocate, outputs))
-
+def _gather(ring: Ring, keep: bool, x, ws):
     def visit(results, outputs, block, device, chunk):
-        values = {"x": block, "pre_epilogue": outputs, "y": outputs}
-        if epilogue is not None:
-            values["y"] = epilogue(*outputs, *constants)
-        values = {name: values[name] for name in results}
         put = functools.partial(ring.put_chunk, device=device, chunk=chunk)
-        return jax.tree.map(put, results, values)
+        return jax.tree.map(put, results, (outputs, block if keep else None))
 
-    return _gather_multiply(ring, x, ws, visit, results)
-
-
-def _map_over_blocks(ring: Ring, epilogue, num_outputs: int):
-    """Vmaps an epilogue, which was traced at the shape of one block, over blocks."""
-    dim = ring.dim
-    count = ring.size * ring.num_directions
-
-    def apply(*arrays):
-        def split_blocks(a):
-            rows = a.shape[dim] // count
-            return a.reshape((*a.shape[:dim], count, rows, *a.shape[dim + 1 :]))
-
-        blocks = map(split_blocks, arrays[:num_outputs])
-        in_axes = [dim] * num_outputs + [None] * (len(arrays) - num_outputs)
-        mapped = jax.vmap(epilogue, tuple(in_axes), dim)
-        outputs = mapped(*blocks, *arrays[num_outputs:])
-        return jax.tree.map(lambda y: lax.collapse(y, dim, dim + 2), outputs)
-
-    return apply
+    types = [jax.eval_shape(ring.dot, x, w) for w in ws]
+    ys = tuple(ring.empty(x, ring.size, y.shape[-1], y.dtype) for y in types)
+    # Allocate only what is needed: the barriers keep all their operands alive.
+    gathered = ring.empty(x, ring.size, None, x.dtype) if keep else None
+    return _gather_multiply(ring, x, ws, visit, (ys, gathered))
 
 
 class _WeightGrads(NamedTuple):
@@ -244,39 +208,19 @@ def _instantiate(cotangent):
     return lax.pcast(zeros, varying, to="varying") if varying else zeros
 
 
-def _vjp_of_used_outputs(f, primals, cotangents):
-    """Computes a VJP without the unused outputs, for which 0 * inf would give NaN."""
-    dys = jax.tree.leaves(cotangents)
-    used = [i for i, dy in enumerate(dys) if not isinstance(dy, SymbolicZero)]
-
-    def select(*args):
-        outputs = jax.tree.leaves(f(*args))
-        return [outputs[i] for i in used]
-
-    return jax.vjp(select, *primals)[1]([dys[i] for i in used])
+def _gather_ring_forward(ring: Ring, keep, save, x, ws):
+    marks = _mark_trained(ws)
+    x, ws = custom_vjp_primal_tree_values((x, ws))
+    ys, gathered = _gather(ring, keep or save, x, ws)
+    saved = x, gathered if save else None, ws, marks
+    return (ys, gathered if keep else None), saved
 
 
-def _gather_ring_forward(ring: Ring, epilogue, keep, save, *primals):
-    x, ws, constants = custom_vjp_primal_tree_values(primals)
-    results = _gather(ring, epilogue, keep or save, True, x, ws, constants)
-    gathered = results.get("x")
-    saved = (x, gathered if save else None, ws, constants, results.get("pre_epilogue"))
-    marks = _mark_trained(primals[1])
-    return (results["y"], gathered if keep else None), (*saved, marks)
-
-
-def _gather_ring_backward(ring: Ring, epilogue, keep, save, saved, cotangents):
+def _gather_ring_backward(ring: Ring, keep, save, saved, cotangents):
     """Computes dx by a reduce-scatter ring, regathering x alongside unless saved."""
-    x, gathered, ws, constants, pre_epilogue, marks = saved
+    x, gathered, ws, marks = saved
     dys, dgathered = cotangents
-    dconstants = constants
-    if epilogue is None:
-        dys = tuple(map(_instantiate, dys))
-    else:
-        mapped = _map_over_blocks(ring, epilogue, len(ws))
-        grads = _vjp_of_used_outputs(mapped, (*pre_epilogue, *constants), dys)
-        dys = grads[: len(ws)]
-        dconstants = grads[len(ws) :]
+    dys = tuple(map(_instantiate, dys))
     # The cotangent of the gathered x needs a reduce-scatter too, so it shares this one.
     addend = dgathered if keep and not isinstance(dgathered, SymbolicZero) else None
     trained_dys = _select_trained(dys, marks)
@@ -294,11 +238,11 @@ def _gather_ring_backward(ring: Ring, epilogue, keep, save, saved, cotangents):
         side_gather = (x, weight_grads.visit, weight_grads.start())
         dx, sums = _multiply_scatter(ring, dys, _transposed(ws), addend, side_gather)
         dws = weight_grads.finish(sums)
-    return dx.astype(x.dtype), _insert_frozen(dws, ws, marks), tuple(dconstants)
+    return dx.astype(x.dtype), _insert_frozen(dws, ws, marks)
 
 
 define_symbolic_vjp(
-    gather_ring, _gather_ring_forward, _gather_ring_backward, num_static=4
+    gather_ring, _gather_ring_forward, _gather_ring_backward, num_static=3
 )
 
 

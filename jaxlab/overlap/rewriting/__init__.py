@@ -9,5 +9,4 @@ Some patterns get no ring, or a costlier one:
   because XLA can shard it wrongly.
 - A nonlinearity before a blockwise matmul saves the gathered input for the backward
   pass.
-- A custom derivative or an upcast after a gather costs an extra pass over all tokens.
 """

@@ -14,7 +14,7 @@ import jax.numpy as jnp
 from jax import lax
 from jax.custom_derivatives import SymbolicZero, custom_vjp_primal_tree_values
 
-from jaxlab.overlap._compat import ShapedArray, define_symbolic_vjp
+from jaxlab.overlap._compat import define_symbolic_vjp
 from jaxlab.overlap.collective_matmul import permute
 from jaxlab.overlap.collective_matmul.permute import Index, Ring
 from jaxlab.overlap.rewriting import rowwise
@@ -29,7 +29,7 @@ class BlockFn(NamedTuple):
     """(circulating block or None, input blocks, number of blocks) -> outputs."""
     row_dims: tuple[int | None, ...]
     """The inputs' row dimensions; see `rowwise.RowDims`."""
-    results: tuple[tuple[int | None, ShapedArray], ...]
+    results: tuple[tuple[int | None, jax.ShapeDtypeStruct], ...]
     """Each output's row dimension (None if summed over blocks) and type."""
     linear: bool = True
     """Whether it is linear in the circulating block. If not, the forward pass saves
@@ -62,17 +62,15 @@ class BlockFn(NamedTuple):
         return [x for x, dim in zip(inputs, self.row_dims, strict=True) if dim is None]
 
 
-def _is_float(x: chex.Array) -> bool:
-    return jnp.issubdtype(x.dtype, jnp.inexact)
-
-
 @jax.tree_util.register_static
 class _Mask(tuple[bool, ...]):
     """Which inputs are differentiated; as a residual, it stays static."""
 
 
 def _find_perturbed(primals: Arrays) -> _Mask:
-    return _Mask(x.perturbed and _is_float(x.value) for x in primals)
+    return _Mask(
+        x.perturbed and jnp.issubdtype(x.value.dtype, jnp.inexact) for x in primals
+    )
 
 
 def _masked_vjp(

@@ -1,82 +1,65 @@
 """Finds the collectives in a jaxpr that a ring can overlap with matmuls.
 
 The patterns are an all-gather feeding matmuls, and matmuls feeding a reduce-scatter or
-psum, with reshapes, transposes, casts and (before a sum) biases in between. Anything
-else falls back to `blockwise_matching`.
+psum. The matmuls may be batched or ragged, or contract the gathered dimension, as with
+FSDP weights. Any row-wise equations may lie in between, such as reshapes, casts, biases
+or a norm, since a ring evaluates them on one block of rows at a time.
 """
 
 import math
 from collections.abc import Callable
 from typing import NamedTuple
 
-from jaxlab.overlap._compat import Atom, Jaxpr, JaxprEqn, Literal, variables
+from jaxlab.overlap._compat import JITS, Atom, JaxprEqn, Literal, subjaxprs, variables
 from jaxlab.overlap.collective_matmul.permute import Axis, axis_names
-from jaxlab.overlap.rewriting import blockwise_matching, dim_tracking, epilogue
-from jaxlab.overlap.rewriting.blockwise_matching import BlockwiseMatch
-from jaxlab.overlap.rewriting.dim_tracking import Factor, Layout
-from jaxlab.overlap.rewriting.epilogue import Epilogue
+from jaxlab.overlap.rewriting import rowwise
 from jaxlab.overlap.rewriting.graph import ALREADY_OVERLAPS, Graph
+from jaxlab.overlap.rewriting.rowwise import CAST_PRIMITIVES, Rows
 
 GATHERS = ("all_gather", "all_gather_invariant", "all_gather_reduced")
 SCATTERS = ("reduce_scatter", "unreduced_reduce_scatter")
 SUMS = (*SCATTERS, "psum", "psum_invariant", "unreduced_psum")
-MATMUL_PARAMS = ("precision", "preferred_element_type")
 _PREFERRED_CHUNKS = 8
 """A block that divides by this allows 1, 2 or 4 chunks in each of two directions."""
+LINEAR = frozenset(
+    "add add_any sub neg mul div reshape squeeze expand_dims broadcast_in_dim "
+    "transpose dot_general ragged_dot_general slice dynamic_slice pad concatenate "
+    "reduce_sum cumsum select_n".split()
+).union(CAST_PRIMITIVES)
 
 
-class MatmulOperand(NamedTuple):
-    """A matmul's gathered operand, as row factors and contracted factors."""
-
-    index: int
-    """Index of the matmul's equation."""
-    side: int
-    """The gathered operand: 0 (left) or 1 (right)."""
-    rows: tuple[Factor, ...]
-    inner: tuple[Factor, ...]
-    free: tuple[tuple[Factor, ...], ...] = ()
-    """`rows`, grouped by dimension of the matmul's output."""
-
-
-class GatherMatch(NamedTuple):
-    """An all-gather and the matmuls that consume it."""
+class Step(NamedTuple):
+    """An equation that is evaluated per block."""
 
     index: int
-    factor: Factor
-    matmuls: tuple[MatmulOperand, ...]
-    keep_gathered: bool
+    rows: Rows | None
+    """The result's rows; None if they are contracted."""
+    operand_rows: tuple[Rows | None, ...]
+    """None for an operand that all blocks share."""
+
+
+class Match(NamedTuple):
+    """A collective and the equations that are evaluated per block of its rows."""
+
+    index: int
+    dim: int
+    """The dimension of the collective's array that the ring splits."""
+    max_blocks: int
+    """Any number of blocks that divides this is possible."""
+    matmuls: tuple[Step, ...]
+    steps: tuple[Step, ...]
+    """All equations in order, including the matmuls."""
+    inputs: tuple[tuple[Atom, Rows | None], ...]
+    """External inputs, with their rows."""
+    results: tuple[tuple[Atom, Rows | None], ...]
+    """Outputs, with their rows; None if summed over blocks."""
+    keep_gathered: bool = False
     """Whether the gathered array is used elsewhere too."""
-    epilogue: Epilogue
+    linear: bool = True
+    """Whether the computation is linear in the gathered array."""
 
 
-class SumTerm(NamedTuple):
-    """A matmul that feeds a sum, and its output's layout in that sum."""
-
-    index: int
-    owner: int
-    """The operand (0 or 1) that has the scattered dimension."""
-    layout: Layout
-
-
-class Bias(NamedTuple):
-    """A broadcast term that is added to a matmul before the sum over devices."""
-
-    source: Atom
-    """The variable before broadcasting."""
-    shape: tuple[int, ...]
-    dims: tuple[int, ...]
-    """With `shape`, the arguments of `broadcast_in_dim`."""
-    layout: Layout
-    """The layout of `shape` in the sum."""
-
-
-class SumMatch(NamedTuple):
-    """A reduce-scatter or psum of matmuls and biases."""
-
-    index: int
-    factor: Factor
-    matmuls: tuple[SumTerm, ...]
-    biases: tuple[Bias, ...]
+VarRows = dict[Atom, Rows | None]
 
 
 class Skipped(NamedTuple):
@@ -108,18 +91,15 @@ def group_size(eqn: JaxprEqn, sizes: dict[str, int]) -> int:
 
 
 def find_matches(
-    jaxpr: Jaxpr,
-    sizes: dict[str, int],
-    accept: Callable[[GatherMatch | SumMatch | BlockwiseMatch], bool],
+    graph: Graph, sizes: dict[str, int], accept: Callable[[Match], bool]
 ) -> list[Skipped]:
     """Passes each match to `accept`, and returns the unmatched collectives.
 
     Args:
-        jaxpr: an open jaxpr inside a `shard_map`.
+        graph: the def-use graph of a jaxpr inside a `shard_map`.
         sizes: sizes of the mesh axes to consider.
         accept: returns whether the match will be rewritten, which claims its matmuls.
     """
-    graph = Graph(jaxpr)
     skipped = []
     claimed: set[int] = set()
     for i, eqn in enumerate(graph.eqns):
@@ -138,8 +118,6 @@ def find_matches(
         matcher = _match_gather if name in GATHERS else _match_sum
         match = matcher(graph, i, size, claimed)
         if isinstance(match, Skipped):
-            match = _match_blockwise(graph, i, size, claimed, match)
-        if isinstance(match, Skipped):
             skipped.append(match)
         elif any(_has_empty_array(graph.eqns[p.index]) for p in match.matmuls):
             skipped.append(Skipped(i, "its matmul is empty", False))
@@ -152,34 +130,26 @@ def _has_empty_array(eqn: JaxprEqn) -> bool:
     return any(0 in a.aval.shape for a in (*eqn.invars, *eqn.outvars))
 
 
-def _match_blockwise(
-    graph: Graph, i: int, size: int, claimed: set[int], failure: Skipped
-) -> BlockwiseMatch | Skipped:
-    """Tries the blockwise matcher after the canonical one has failed."""
+def _match_sum(graph: Graph, i: int, size: int, claimed: set[int]) -> Match | Skipped:
     eqn = graph.eqns[i]
-    reason = ""
     if len(eqn.invars) != 1 or isinstance(eqn.invars[0], Literal):
-        return failure
-    matcher = blockwise_matching.match_before_sum
+        return Skipped(i, "it sums several arrays at once", next_to_matmul=False)
     dims = range(eqn.invars[0].aval.ndim)
-    if eqn.primitive.name in GATHERS:
-        matcher = blockwise_matching.match_after_gather
-        dims = [eqn.params["all_gather_dimension"]]
-    elif eqn.primitive.name in SCATTERS:
+    if eqn.primitive.name in SCATTERS:
         dims = [eqn.params["scatter_dimension"]]
+    matches = []
+    reason = ""
     for dim in dims:
-        match = matcher(graph, i, dim, size, claimed)
+        match = _match_before_sum(graph, i, dim, size, claimed)
         if isinstance(match, str):
             reason = reason or match
-            continue
-        invariant = eqn.primitive.name in GATHERS[1:]
-        if invariant and (
-            match.keep_gathered or not all(_varies(eqn, v) for v, _ in match.results)
-        ):
-            reason = "its result is used as replicated"
-            continue
-        return match
-    return failure if failure.next_to_matmul or not reason else Skipped(i, reason, True)
+        else:
+            matches.append(match)
+    if not matches:
+        return Skipped(i, reason or "no matmul produces its operand", bool(reason))
+    # A psum can use any dimension; prefer one that divides into chunks and directions.
+    divisible = [m for m in matches if m.max_blocks % (_PREFERRED_CHUNKS * size) == 0]
+    return (divisible or matches)[0]
 
 
 def _varies(eqn: JaxprEqn, var: Atom) -> bool:
@@ -188,275 +158,308 @@ def _varies(eqn: JaxprEqn, var: Atom) -> bool:
     return set(axes) <= set(var.aval.manual_axis_type.varying)
 
 
-class _GatherUses(NamedTuple):
-    """The uses of an all-gather's result, behind reshapes, transposes and casts."""
-
-    matmuls: list[MatmulOperand]
-    """The matmuls that a ring could compute, in program order."""
-    rejections: list[str]
-    """The reason that each other matmul is not among them."""
-    used_elsewhere: bool
-    cast: bool
-    """Whether one of `matmuls` takes it in another dtype."""
-
-
 def _match_gather(
     graph: Graph, i: int, size: int, claimed: set[int]
-) -> GatherMatch | Skipped:
-    """Matches all-gather `i` with the matmuls that one ring can compute."""
-    eqn = graph.eqns[i]
-    uses = _find_gather_uses(graph, i, claimed)
-    if not uses.matmuls:
-        if uses.rejections:
-            return Skipped(i, uses.rejections[0], next_to_matmul=True)
-        return Skipped(i, "no matmul consumes its result", next_to_matmul=False)
-    # The ring casts before it sends, so it cannot also return the original dtype.
-    if uses.cast and uses.used_elsewhere:
-        return Skipped(i, "it is used in two dtypes", next_to_matmul=True)
+) -> Match | Skipped:
+    """Matches the row-wise equations from an all-gather to its matmuls.
 
-    chosen = _choose_matmuls(graph, i, uses.matmuls)
-    keep_gathered = uses.used_elsewhere or len(chosen) < len(uses.matmuls)
-    if not chosen or (uses.cast and keep_gathered):
-        return Skipped(i, "its matmuls depend on one another", next_to_matmul=True)
-
-    first = uses.matmuls[0]
-    operand = graph.eqns[first.index].invars[first.side]
-    if operand.aval.dtype.itemsize > eqn.outvars[0].aval.dtype.itemsize:
-        # The blockwise matcher is next, and its ring casts after it receives.
-        return Skipped(i, "its ring would send a wider dtype", next_to_matmul=True)
-    layout = tuple((factor,) for factor in first.rows + first.inner)
-    factor = dim_tracking.major_factor(layout, eqn.params["all_gather_dimension"])
-    if factor.size % size:
-        reason = f"its {factor.size} blocks do not divide among {size}"
-        return Skipped(i, reason, next_to_matmul=True)
-    if eqn.primitive.name != "all_gather":
-        # A ring's output and its cotangent are typed as varying.
-        operands = [graph.eqns[matmul.index].invars[matmul.side] for matmul in chosen]
-        if keep_gathered or not all(_varies(eqn, operand) for operand in operands):
-            return Skipped(i, "its result is used as replicated", next_to_matmul=True)
-    fused = epilogue.find_epilogue(graph, i, chosen)
-    return GatherMatch(i, factor, tuple(chosen), keep_gathered, fused)
-
-
-def _find_gather_uses(graph: Graph, i: int, claimed: set[int]) -> _GatherUses:
-    """Walks forwards from all-gather `i`, tracking the layout of its result."""
-    dim = graph.eqns[i].params["all_gather_dimension"]
-    gathered = graph.eqns[i].outvars[0]
-    matmuls: list[MatmulOperand] = []
-    rejections = []
-    used_elsewhere = False
-    cast = False
-    todo = [(gathered, dim_tracking.identity_layout(gathered.aval.shape))]
-    while todo:
-        var, layout = todo.pop()
-        used_elsewhere |= var in graph.outputs
-        for j in graph.consumers[var]:
-            consumer = graph.eqns[j]
-            if consumer.primitive.name != "dot_general":
-                new_layout = dim_tracking.propagate(consumer, layout)
-                if new_layout is None:
-                    used_elsewhere = True
-                else:
-                    todo.append((consumer.outvars[0], new_layout))
-                continue
-            operand = _match_operand(graph, i, j, var, layout, dim)
-            if isinstance(operand, str):
-                rejections.append(operand)
-            elif j in claimed:
-                rejections.append(f"{ALREADY_OVERLAPS} another collective")
-            else:
-                matmuls.append(operand)
-                cast |= var.aval.dtype != gathered.aval.dtype
-    matmuls.sort(key=lambda matmul: matmul.index)
-    used_elsewhere |= bool(rejections)
-    return _GatherUses(matmuls, rejections, used_elsewhere, cast)
-
-
-def _choose_matmuls(
-    graph: Graph, i: int, matmuls: list[MatmulOperand]
-) -> list[MatmulOperand]:
-    """Selects the matmuls of all-gather `i` that one ring can compute together.
-
-    Each must be compatible with the first matmul; see `_can_share_ring`. Its weights
-    must not depend on the all-gather or on a matmul that was selected earlier, since
-    the ring needs all weights before it starts.
+    Args:
+        graph: the jaxpr's def-use graph.
+        i: index of the all-gather.
+        size: number of devices.
+        claimed: matmuls that belong to other collectives.
     """
-    chosen = []
-    ring = {i}
-    for matmul in matmuls:
-        weights = graph.eqns[matmul.index].invars[1 - matmul.side]
-        if graph.depends_on(variables([weights]), ring):
-            continue
-        if _can_share_ring(graph, matmuls[0], matmul):
-            chosen.append(matmul)
-            ring.add(matmul.index)
-    return chosen
-
-
-def _match_operand(graph, i, j, var, layout, dim) -> MatmulOperand | str:
-    """Describes matmul `j`'s use of the gathered array, or why it is unsupported."""
-    eqn = graph.eqns[j]
-    if eqn.invars[0] is eqn.invars[1]:
-        return "the gathered array is both operands of the matmul"
-    side = 0 if eqn.invars[0] is var else 1
-    contract, batch = eqn.params["dimension_numbers"]
-    if batch[0]:
-        return "the matmul is batched: split it, or gather another operand"
-    inner = tuple(f for d in contract[side] for f in layout[d])
-    if any(f.dim == dim for f in inner):
-        return "the matmul contracts the gathered dimension"
-    free = [layout[d] for d in range(len(layout)) if d not in contract[side]]
-    rows = tuple(f for fs in free for f in fs)
-    if not any(f.dim == dim for f in rows) or not inner:
-        return "the matmul has no rows to split or no dimension to contract"
-    return MatmulOperand(j, side, rows, inner, tuple(free))
-
-
-def _can_share_ring(graph: Graph, a: MatmulOperand, b: MatmulOperand) -> bool:
-    first = graph.eqns[a.index]
-    second = graph.eqns[b.index]
-    same = [first.params[k] == second.params[k] for k in MATMUL_PARAMS]
-    dtypes = first.invars[a.side].aval.dtype == second.invars[b.side].aval.dtype
-    return (a.rows, a.inner) == (b.rows, b.inner) and dtypes and all(same)
-
-
-def _collect_terms(
-    graph: Graph, summand: Atom, claimed: set[int]
-) -> tuple[list[tuple[int, Layout]], list[Bias], list[str]]:
-    """Walks back from a sum's operand; returns its matmuls, biases and obstacles."""
-    matmuls: list[tuple[int, Layout]] = []
-    biases: list[Bias] = []
-    reasons: list[str] = []
-    todo: list[tuple[Atom, tuple[JaxprEqn, ...]]] = [(summand, ())]
-    while todo:
-        var, path = todo.pop()
-        j = graph.producer.get(var)
-        if j is None:
-            biases.append(Bias(var, (), (), ()))
-            continue
-        eqn = graph.eqns[j]
-        shape = var.aval.shape
-        name = eqn.primitive.name
-        layout = _layout_after(path, shape)
-        single_use = len(graph.consumers[var]) == 1 and var not in graph.outputs
-        if name in ("add", "add_any") and single_use and _has_full_rank(eqn, shape):
-            dims = tuple(range(len(shape)))
-            for a in eqn.invars:
-                if a.aval.shape == shape:
-                    todo.append((a, path))
-                else:
-                    biases.append(Bias(a, shape, dims, layout or ()))
-        elif name == "dot_general":
-            if not single_use:
-                reasons.append("the matmul before the sum is used elsewhere too")
-            elif j in claimed:
-                reasons.append(f"{ALREADY_OVERLAPS} an all-gather")
-            elif eqn.params["dimension_numbers"][1][0]:
-                reasons.append("the matmul is batched: split it")
-            elif layout is None:
-                reasons.append("a reshape splits the matmul's dimensions unevenly")
-            else:
-                matmuls.append((j, layout))
-        elif _moves_array(eqn) and single_use:
-            todo.append((eqn.invars[0], (eqn, *path)))
-        else:
-            if name == "broadcast_in_dim":
-                dims = eqn.params["broadcast_dimensions"]
-                biases.append(Bias(eqn.invars[0], shape, dims, layout or ()))
-            else:
-                biases.append(Bias(var, (), (), ()))
-            reasons += _obstacle(graph, eqn)
-    return matmuls, biases, reasons
-
-
-def _match_sum(
-    graph: Graph, i: int, size: int, claimed: set[int]
-) -> SumMatch | Skipped:
     eqn = graph.eqns[i]
-    if len(eqn.invars) != 1 or isinstance(eqn.invars[0], Literal):
-        return Skipped(i, "it sums several arrays at once", False)
-    scatters = eqn.primitive.name in SCATTERS
-    matmuls, biases, reasons = _collect_terms(graph, eqn.invars[0], claimed)
+    gathered = eqn.outvars[0]
+    dim = eqn.params["all_gather_dimension"]
+    # A ring's results are typed as varying, unlike those of the other all-gathers.
+    is_varying = eqn.primitive.name == "all_gather"
+    steps, matmuls, reason = _trace_rows(graph, i, dim, size, claimed)
     if not matmuls:
-        reason = reasons[0] if reasons else "no matmul produces its operand"
-        return Skipped(i, reason, bool(reasons))
-    if reasons:
-        return Skipped(i, reasons[0], True)
-    if scatters:
-        dim = eqn.params["scatter_dimension"]
-        factors = [layout[dim][0] for _, layout in matmuls if layout[dim]]
-        if len(factors) < len(matmuls) or any(c.size % size for c in factors):
-            return Skipped(i, f"a matmul's rows do not divide among {size}", True)
-        factor = factors[0]
-    else:
-        flat = [f for fs in matmuls[0][1] for f in fs if f.size % size == 0]
-        if not flat:
-            return Skipped(i, f"no dimension divides among {size}", True)
-        # Any works; prefer one that also divides into chunks and directions.
-        factor = next(
-            (f for f in flat if f.size % (_PREFERRED_CHUNKS * size) == 0), flat[0]
-        )
-    terms = tuple(_make_term(graph, j, layout, factor) for j, layout in matmuls)
-    # Equal signatures imply equal factor sizes.
-    if len({_signature(graph, t) for t in terms}) > 1:
-        return Skipped(i, "matmuls of different layouts are added", True)
-    if not all(_is_row_invariant(bias, eqn, scatters) for bias in biases):
-        return Skipped(i, "something other than a bias is added before it", True)
-    return SumMatch(i, factor, terms, tuple(biases))
+        return Skipped(i, reason or "no matmul consumes its result", bool(reason))
+    with_rows = [j for j in matmuls if steps[j].rows is not None]
+    if with_rows and is_varying:
+        # The others, such as a weight gradient, would add to their whole result in each
+        # step. They read the gathered array that the ring returns instead.
+        matmuls = with_rows
+    # A row-wise equation that feeds no matmul stays outside the ring.
+    chosen = {j: steps[j] for j in _ancestors(graph, steps, matmuls)}
+    internal: VarRows = {gathered: Rows(dim)}
+    results = []
+    for j, step in chosen.items():
+        for v in graph.eqns[j].outvars:
+            internal[v] = step.rows
+            if graph.escapes(v, chosen):
+                results.append((v, step.rows))
+    keep = graph.escapes(gathered, chosen)
+    if not is_varying and (keep or not all(_varies(eqn, v) for v, _ in results)):
+        return Skipped(i, "its result is used as replicated", next_to_matmul=True)
+    match = _build_match(graph, i, chosen, internal, results, gathered, keep)
+    return Skipped(i, match, next_to_matmul=True) if isinstance(match, str) else match
 
 
-def _has_full_rank(eqn: JaxprEqn, shape: tuple[int, ...]) -> bool:
-    return [a.aval.ndim for a in variables(eqn.invars)] == [len(shape)] * 2
+def _trace_rows(
+    graph: Graph, i: int, dim: int, size: int, claimed: set[int]
+) -> tuple[dict[int, Step], list[int], str]:
+    """Follows the rows of all-gather `i` forwards, as far as the next matmuls.
+
+    Returns:
+        The row-wise equations by index, the matmuls among them, and the reason that
+        another matmul was rejected, or "".
+    """
+    known: VarRows = {graph.eqns[i].outvars[0]: Rows(dim)}
+    # Variables whose rows a primitive has mixed are followed too, to report its name.
+    mixed_by: dict[Atom, str] = {}
+    steps: dict[int, Step] = {}
+    matmuls: list[int] = []
+    reason = ""
+    for j in range(i + 1, len(graph.eqns)):
+        eqn = graph.eqns[j]
+        uses, others = _split_operands(eqn, known)
+        blockers = [mixed_by[a] for a in variables(eqn.invars) if a in mixed_by]
+        if blockers:
+            step = None
+            blocker = blockers[0]
+        elif uses:
+            step = _infer_step(eqn, j, uses, size)
+            blocker = eqn.primitive.name
+        else:
+            continue
+
+        is_matmul = eqn.primitive.name in rowwise.MATMULS
+        if is_matmul and j in claimed:
+            reason = f"{ALREADY_OVERLAPS} another collective"
+        elif is_matmul and step is None and len(uses) == 2:
+            reason = "the gathered array is both operands of the matmul"
+        elif is_matmul and step is None:
+            reason = f"{blocker} is not row-wise"
+        elif step is None:
+            if _is_transparent(eqn):
+                mixed_by.update(dict.fromkeys(eqn.outvars, blocker))
+        elif graph.depends_on(others, {i, *matmuls}):
+            reason = reason or "its matmuls depend on one another"
+        elif is_matmul:
+            steps[j] = step
+            matmuls.append(j)
+        else:
+            steps[j] = step
+            known.update(dict.fromkeys(eqn.outvars, step.rows))
+    return steps, matmuls, reason
 
 
-def _moves_array(eqn: JaxprEqn) -> bool:
-    """Returns whether an equation only reshapes, transposes or casts a variable."""
-    if not eqn.invars or isinstance(eqn.invars[0], Literal):
+def _split_operands(
+    eqn: JaxprEqn, known: VarRows
+) -> tuple[dict[int, Rows | None], list[Atom]]:
+    """Returns the operands' known rows by position, and other variables."""
+    uses = {}
+    others = []
+    for position, operand in enumerate(eqn.invars):
+        if isinstance(operand, Literal):
+            continue
+        if operand in known:
+            uses[position] = known[operand]
+        else:
+            others.append(operand)
+    return uses, others
+
+
+def _ancestors(graph: Graph, steps: dict[int, Step], matmuls: list[int]) -> set[int]:
+    """Returns the matmuls and the steps that they depend on."""
+    todo = list(matmuls)
+    needed = set()
+    while todo:
+        j = todo.pop()
+        if j in needed or j not in steps:
+            continue
+        needed.add(j)
+        arrays = variables(graph.eqns[j].invars)
+        todo += [graph.producer[a] for a in arrays if a in graph.producer]
+    return needed
+
+
+def _match_before_sum(
+    graph: Graph, i: int, dim: int, size: int, claimed: set[int]
+) -> Match | str:
+    """Matches row-wise equations from matmuls to dimension `dim` of a sum.
+
+    Returns the match, or the reason that there is none ("" if no matmul is adjacent).
+    """
+    eqns = graph.eqns
+    total = graph.eqns[i].invars[0]
+    steps: dict[int, Step] = {}
+    seen: set[tuple[int, Rows]] = set()
+    reasons: list[str] = []
+
+    def visit(var: Atom, rows: Rows | None) -> bool:
+        """Returns whether `var` derives from a matmul, so is computed per block."""
+        j = None if isinstance(var, Literal) else graph.producer.get(var)
+        if j is None or rows is None:
+            return False
+        eqn = eqns[j]
+        if (j, rows) in seen or j in steps:
+            return j in steps and steps[j].rows == rows
+        seen.add((j, rows))
+        is_matmul = eqn.primitive.name in rowwise.MATMULS
+        sources = rowwise.operand_rows(eqn, rows, size)
+        if sources is None or eqn.primitive.name in rowwise.REDUCTIONS:
+            if is_matmul or (_keeps_most_elements(eqn) and _follows_matmul(graph, eqn)):
+                count = rows.count(var.aval.shape)
+                if count % size:
+                    reasons.append(f"{count} rows do not divide among {size} devices")
+                else:
+                    reasons.append(f"{eqn.primitive.name} is not row-wise")
+            return False
+        # A matmul's operands are computed outside the ring.
+        operands = () if is_matmul else zip(eqn.invars, sources, strict=True)
+        if is_matmul or any([visit(a, source) for a, source in operands]):
+            steps[j] = Step(j, rows, sources)
+        return j in steps
+
+    visit(total, Rows(dim))
+    matmuls = [j for j in steps if eqns[j].primitive.name in rowwise.MATMULS]
+    if not matmuls:
+        return reasons[0] if reasons else ""
+    if any(j in claimed for j in matmuls):
+        return f"{ALREADY_OVERLAPS} an all-gather"
+    produced: VarRows = {v: steps[j].rows for j in steps for v in eqns[j].outvars}
+    if any(graph.escapes(v, {*steps, i}) for v in produced):
+        return "the matmul before the sum is used elsewhere too"
+    return _build_match(graph, i, steps, produced, [(total, Rows(dim))], total)
+
+
+def _is_transparent(eqn: JaxprEqn) -> bool:
+    """Returns whether a matmul and a collective count as adjacent across this op."""
+    name = eqn.primitive.name
+    if name in JITS:
+        return all(_is_transparent(e) for body in subjaxprs(eqn) for e in body.eqns)
+    if name in rowwise.REDUCTIONS:
         return False
-    return _layout_after((eqn,), getattr(eqn.invars[0].aval, "shape", ())) is not None
+    known = name in rowwise.RULES or name in LINEAR or name in ROW_MIXING_PRIMITIVES
+    return known or name in rowwise.ELEMENTWISE
 
 
-def _obstacle(graph: Graph, eqn: JaxprEqn) -> list[str]:
-    """Returns a skip reason if this equation separates a matmul from the sum."""
-    for v in variables(eqn.invars):
-        j = graph.producer.get(v)
-        if j is not None and graph.eqns[j].primitive.name == "dot_general":
-            return [f"{eqn.primitive.name} is between the matmul and the sum"]
-    return []
+ROW_MIXING_PRIMITIVES = (
+    "rev",
+    "gather",
+    "dynamic_update_slice",
+    "custom_jvp_call",
+    "custom_vjp_call",
+)
 
 
-def _make_term(graph: Graph, j: int, layout: Layout, factor: Factor) -> SumTerm:
-    dot = graph.eqns[j]
-    rows = dot.invars[0].aval.ndim - len(dot.params["dimension_numbers"][0][0])
-    return SumTerm(j, 0 if factor.dim < rows else 1, layout)
+def _keeps_most_elements(eqn: JaxprEqn) -> bool:
+    """Like `_is_transparent`, but False if it drops most elements, as a loss does."""
+    sizes = [a.aval.size for a in (*eqn.invars[:1], *eqn.outvars[:1])]
+    return _is_transparent(eqn) and 2 * sizes[-1] >= sizes[0]
 
 
-def _signature(graph: Graph, term: SumTerm) -> tuple[str, ...]:
-    eqn = graph.eqns[term.index]
-    rows = eqn.invars[0].aval.ndim - len(eqn.params["dimension_numbers"][0][0])
-    owners = [
-        (f.size, (f.dim < rows) == (term.owner == 0)) for fs in term.layout for f in fs
-    ]
-    dtypes = [a.aval.dtype for a in eqn.invars]
-    return (str(owners), str(dtypes), *(str(eqn.params[k]) for k in MATMUL_PARAMS))
+def _follows_matmul(graph: Graph, eqn: JaxprEqn) -> bool:
+    """Returns whether an operand of `eqn` derives from the result of a matmul.
+
+    Only operations for which `_keeps_most_elements` holds may lie in between.
+    """
+    todo = list(eqn.invars)
+    seen = set()
+    while todo:
+        a = todo.pop()
+        j = None if isinstance(a, Literal) else graph.producer.get(a)
+        if j is None or j in seen:
+            continue
+        seen.add(j)
+        if graph.eqns[j].primitive.name in rowwise.MATMULS:
+            return True
+        todo += graph.eqns[j].invars if _keeps_most_elements(graph.eqns[j]) else []
+    return False
 
 
-def _is_row_invariant(bias: Bias, eqn: JaxprEqn, scatters: bool) -> bool:
-    """Returns whether a bias is constant along the scattered dimension."""
-    if not bias.layout or isinstance(bias.source, Literal):
-        return False
-    if not scatters:
-        return True
-    if not (factors := bias.layout[eqn.params["scatter_dimension"]]):
-        return False
-    dim = factors[0].dim
-    source_shape = bias.source.aval.shape
-    return dim not in bias.dims or source_shape[bias.dims.index(dim)] == 1
+def _infer_step(
+    eqn: JaxprEqn, j: int, uses: dict[int, Rows | None], size: int
+) -> Step | None:
+    """Infers an equation's step from the rows of the operands in `uses`."""
+
+    def fits(sources: tuple[Rows | None, ...]) -> bool:
+        return all(sources[k] == rows for k, rows in uses.items())
+
+    side, rows = next(iter(uses.items()))
+    if rows is None or not eqn.outvars:
+        return None
+    if dims := rowwise.contracted_row_dims(eqn, side, rows.dim):
+        contracted = tuple(Rows(dim, rows.outer) for dim in dims)
+        if fits(contracted):
+            return Step(j, None, contracted)
+    shape = getattr(eqn.outvars[0].aval, "shape", ())
+    candidates = [Rows(dim, rows.outer) for dim in range(len(shape))]
+    if eqn.primitive.name in rowwise.RESHAPES:
+        candidates = [rowwise.reshape_rows(rows, eqn.invars[0].aval.shape, shape, size)]
+    for result in filter(None, candidates):
+        sources = rowwise.operand_rows(eqn, result, size)
+        if sources is not None and fits(sources):
+            return Step(j, result, sources)
+    return None
 
 
-def _layout_after(steps: tuple[JaxprEqn, ...], shape: tuple[int, ...]) -> Layout | None:
-    """Propagates a layout through these equations; None if it cannot be tracked."""
-    layout: Layout | None = dim_tracking.identity_layout(shape)
-    for step in steps:
-        layout = None if layout is None else dim_tracking.propagate(step, layout)
-    return layout
+def _is_linear(eqn: JaxprEqn, uses: list[int]) -> bool:
+    name = eqn.primitive.name
+    multiplicative = ("mul", "div", "dot_general", "ragged_dot_general", "select_n")
+    if name in multiplicative and (len(uses) > 1 or (name == "div" and uses == [1])):
+        return name == "select_n" and 0 not in uses
+    return name in LINEAR
+
+
+def _build_match(
+    graph: Graph,
+    i: int,
+    steps: dict[int, Step],
+    internal: VarRows,
+    results: list[tuple[Atom, Rows | None]],
+    array: Atom,
+    keep: bool = False,
+) -> Match | str:
+    """Builds a match, or returns the reason that there can be none.
+
+    Args:
+        graph: the jaxpr's def-use graph.
+        i: the index of the collective's equation.
+        steps: the equations that are evaluated per block, by index.
+        internal: the rows of each variable that the steps or the ring produce. All
+            other operands of the steps become the match's inputs.
+        results: the variables that the ring outputs, with their rows.
+        array: the collective's unsharded array.
+        keep: whether the gathered array is used elsewhere too.
+    """
+    eqns = graph.eqns
+    inputs = {}
+    linear = True
+    ring_rows = internal[array]
+    assert ring_rows is not None
+    counts = [ring_rows.count(array.aval.shape)]
+    order = [steps[j] for j in sorted(steps)]
+    for step in order:
+        eqn = eqns[step.index]
+        uses = []
+        if step.rows is not None:
+            counts.append(step.rows.count(eqn.outvars[0].aval.shape))
+        for k, (a, rows) in enumerate(zip(eqn.invars, step.operand_rows, strict=True)):
+            if isinstance(a, Literal):
+                continue
+            if a in internal:
+                if internal[a] != rows:
+                    return "it is used with two different row dimensions"
+                uses.append(k)
+                continue
+            inputs[a, rows] = None
+            if rows is not None:
+                counts.append(rows.count(a.aval.shape))
+        linear &= _is_linear(eqn, uses)
+    matmuls = [s for s in order if eqns[s.index].primitive.name in rowwise.MATMULS]
+    return Match(
+        index=i,
+        dim=ring_rows.dim,
+        max_blocks=math.gcd(*counts),
+        matmuls=tuple(matmuls),
+        steps=tuple(order),
+        inputs=tuple(inputs),
+        results=tuple(results),
+        keep_gathered=keep,
+        linear=linear,
+    )

@@ -2,7 +2,7 @@
 
 "Rows" are the gathered or scattered dimension. An equation that does not mix them maps
 a block of its operands' rows to the same block of its result. Examples are matmuls
-(batched too), elementwise ops, and reshapes, slices and reductions of other dimensions.
+(batched too), elementwise ops, reshapes, and slices and reductions of other dimensions.
 
 Each rule in `RULES` takes a primitive's `params`, the result's row dimension `dim`, the
 operands' `shapes` and the result's shape `out`. It returns each operand's row
@@ -12,23 +12,100 @@ None]`: a block of the result needs a block of `x`, and all of `w`.
 
 import math
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 from jax import lax
 
 from jaxlab.overlap import _compat
-from jaxlab.overlap._compat import JaxprEqn, Literal
-from jaxlab.overlap.rewriting import epilogue
-from jaxlab.overlap.rewriting.dim_tracking import CAST_PRIMITIVES
+from jaxlab.overlap._compat import JaxprEqn
 
+# Not clamp: rings differentiate all operands, and JAX fails for its scalar bounds.
+ELEMENTWISE = frozenset(
+    "abs add add_any and ceil convert_element_type copy cos div eq erf erf_inv "
+    "erfc exp exp2 expm1 floor ge gt integer_pow is_finite le log log1p logistic lt "
+    "max min mul ne neg not or pow reduce_precision rem round rsqrt select_n sign sin "
+    "sqrt square sub tan tanh xor".split()
+)
+CAST_PRIMITIVES = (
+    "convert_element_type",
+    "copy",
+    "copy_p",
+    "name",
+    "pvary",
+    *_compat.REDUCED_CASTS,
+)
+"""Primitives that do not move any element."""
+RESHAPES = ("reshape", "squeeze", "expand_dims")
 MATMULS = ("dot_general", "ragged_dot_general")
 
 RowDims = Sequence[int | None]
 """Each operand's row dimension. None: it has none, and all blocks share it. -n: it
 holds the group sizes for the n rows of a ragged matmul."""
 Shape = Sequence[int]
+
+
+class Rows(NamedTuple):
+    """Where an array has its rows."""
+
+    dim: int
+    """As in `RowDims`."""
+    outer: int = 1
+    """The size of what a reshape has merged in front of them. With rows along the time
+    of [batch, time, width], it is the batch size in [batch * time, width]."""
+
+    def count(self, shape: Shape) -> int:
+        """Returns the number of rows in an array."""
+        return -self.dim if self.dim < 0 else shape[self.dim] // self.outer
+
+    def separate(self, x: jax.Array) -> jax.Array:
+        """Gives the rows a dimension of their own, which is `separate_dim`."""
+        if self.outer == 1:
+            return x
+        return x.reshape(*x.shape[: self.dim], self.outer, -1, *x.shape[self.dim + 1 :])
+
+    def merge(self, x: jax.Array) -> jax.Array:
+        """Inverts `separate`."""
+        return x if self.outer == 1 else lax.collapse(x, self.dim, self.dim + 2)
+
+    @property
+    def separate_dim(self) -> int:
+        """The dimension of the rows after `separate`."""
+        return self.dim if self.outer == 1 else self.dim + 1
+
+
+def reshape_rows(rows: Rows, old: Shape, new: Shape, num_blocks: int) -> Rows | None:
+    """Follows rows through a reshape; None if it splits them between dimensions."""
+    if 0 in new:
+        return None
+    # Blocks are preserved if the same number of elements precede the rows.
+    before = math.prod(old[: rows.dim]) * rows.outer
+    for dim, size in enumerate(new):
+        outer, remainder = divmod(before, math.prod(new[:dim]))
+        if not remainder and size % (outer * num_blocks) == 0:
+            return Rows(dim, outer)
+    return None
+
+
+def operand_rows(
+    eqn: JaxprEqn, rows: Rows, num_blocks: int
+) -> tuple[Rows | None, ...] | None:
+    """Is like `operand_row_dims`, but for any `Rows`, and also through reshapes."""
+    if eqn.primitive.name in RESHAPES:
+        if eqn.primitive.name == "reshape" and eqn.params["dimensions"] is not None:
+            return None  # it transposes first
+        result = eqn.outvars[0].aval.shape
+        if result[rows.dim] % (rows.outer * num_blocks):
+            return None
+        source = reshape_rows(rows, result, eqn.invars[0].aval.shape, num_blocks)
+        return None if source is None else (source,)
+    dims = operand_row_dims(eqn, rows.dim, rows.outer * num_blocks)
+    if dims is None:
+        return None
+    if rows.outer > 1 and any(dim is not None and dim < 0 for dim in dims):
+        return None  # a block of a ragged matmul must be contiguous
+    return tuple(None if dim is None else Rows(dim, rows.outer) for dim in dims)
 
 
 def operand_row_dims(eqn: JaxprEqn, dim: int, num_blocks: int) -> RowDims | None:
@@ -46,7 +123,7 @@ def operand_row_dims(eqn: JaxprEqn, dim: int, num_blocks: int) -> RowDims | None
     rule = RULES.get(eqn.primitive.name)
     if rule is not None:
         dims = rule(eqn.params, dim, shapes, out)
-    elif eqn.primitive.name in CAST_PRIMITIVES or epilogue.is_elementwise(eqn):
+    elif eqn.primitive.name in (*CAST_PRIMITIVES, *ELEMENTWISE):
         dims = [dim if shape and shape[dim] == out[dim] else None for shape in shapes]
     else:
         return None
@@ -58,7 +135,7 @@ def operand_row_dims(eqn: JaxprEqn, dim: int, num_blocks: int) -> RowDims | None
     return dims
 
 
-def contracted_row_dims(eqn: JaxprEqn, side: int, dim: int) -> RowDims | None:
+def contracted_row_dims(eqn: JaxprEqn, side: int, dim: int) -> list[int] | None:
     """Returns both operands' row dimensions if a matmul contracts them, else None."""
     if eqn.primitive.name != "dot_general":
         return None
@@ -67,17 +144,6 @@ def contracted_row_dims(eqn: JaxprEqn, side: int, dim: int) -> RowDims | None:
         return None
     index = tuple(contract[side]).index(dim)
     return [contract[0][index], contract[1][index]]
-
-
-def _reshape(params: dict, dim: int, shapes: list, out: Shape) -> RowDims | None:
-    """Blocks are preserved if the same number of elements precede the dimension."""
-    if params.get("dimensions") is not None:  # it transposes first
-        return None
-    before = math.prod(out[:dim])
-    for d, n in enumerate(shapes[0]):
-        if n != 1 and math.prod(shapes[0][:d]) == before:
-            return [d, *(None for _ in shapes[1:])]
-    return None
 
 
 def _broadcast(params: dict, dim: int, shapes: list, out: Shape) -> RowDims | None:
@@ -146,9 +212,6 @@ def _transpose(params: dict, dim: int, shapes: list, out: Shape) -> RowDims | No
 
 
 RULES: dict[str, Callable[..., RowDims | None]] = {
-    "reshape": _reshape,
-    "squeeze": _reshape,
-    "expand_dims": _reshape,
     "broadcast_in_dim": _broadcast,
     "transpose": _transpose,
     "dot_general": _dot,
@@ -167,15 +230,15 @@ REDUCTIONS = ("reduce_sum", "reduce_max", "reduce_min")
 
 
 def eval_block(
-    eqn: JaxprEqn, args: list[Any], dim: int | None, num_blocks: int
+    eqn: JaxprEqn, args: list[Any], rows: Rows | None, num_blocks: int
 ) -> list[Any]:
     """Evaluates an equation on one of `num_blocks` blocks of its operands' rows.
 
-    `dim` is the result's row dimension, or None if the rows are contracted.
+    `rows` are those of the result, or None if they are contracted.
     """
     name = eqn.primitive.name
     overrides = {}
-    if dim is None:  # the blocks' results are accumulated, in at least float32
+    if rows is None:  # the blocks' results are accumulated, in at least float32
         dtype = eqn.outvars[0].aval.dtype
         wide = jnp.promote_types(dtype, jnp.float32)
         if jnp.issubdtype(dtype, jnp.floating):
@@ -186,7 +249,7 @@ def eval_block(
         axes = tuple(a for a in eqn.params["axes"] if a not in varying)
         return [lax.pcast(args[0], axes, to="varying") if axes else args[0]]
     shape = list(eqn.outvars[0].aval.shape)
-    shape[dim] //= num_blocks
+    shape[rows.dim] //= num_blocks
     # These primitives have the result's shape in a parameter, which must shrink too.
     shape_params = {
         "reshape": "new_sizes",
@@ -197,12 +260,8 @@ def eval_block(
         overrides = {shape_params[name]: tuple(shape)}
     if name == "slice":
         limits = list(eqn.params["limit_indices"])
-        limits[dim] = shape[dim]
+        limits[rows.dim] = shape[rows.dim]
         overrides = {"limit_indices": tuple(limits)}
-    if name in epilogue.CALL_PRIMITIVES:
-        pairs = zip(eqn.invars, args, strict=True)
-        env = {v: a for v, a in pairs if not isinstance(v, Literal)}
-        return epilogue.eval_elementwise(eqn, env)
     return _compat.bind(eqn, args, eqn.params | overrides)
 
 
@@ -218,4 +277,6 @@ def slice_block(
         ends = jnp.clip(jnp.cumsum(x) - block * rows, 0, rows)
         return jnp.diff(ends, prepend=0).astype(x.dtype)
     rows = x.shape[row_dim] // num_blocks
-    return lax.dynamic_slice_in_dim(x, block * rows, rows, row_dim)
+    return lax.dynamic_slice_in_dim(
+        x, block * rows, rows, row_dim, allow_negative_indices=False
+    )

@@ -115,9 +115,7 @@ class Region:
         assert shard.producer is not None
         dim_axes = propagation.scatter_sharding(shard.sharding, shard.unreduced, target)
         with _compat.source_context(shard.producer):
-            x = reduce_partial(
-                shard.value, shard.unreduced, shard.sharding, dim_axes, self.sizes
-            )
+            x = reduce_partial(shard.value, shard.unreduced, shard.sharding, dim_axes)
         return LocalShard(x, dim_axes)
 
     def _eval_eqn(self, eqn: JaxprEqn) -> list[LocalShard]:
@@ -143,11 +141,8 @@ class Region:
         results = self._bind(
             eqn, list(map(self._read, eqn.invars, plan.ins, strict=False)), plan
         )
-        if plan.unreduced and rule.reduction == "psum":
+        if plan.unreduced:  # a region reduces only by sums
             return [LocalShard(results[0], plan.outs[0], plan.unreduced, eqn)]
-        if plan.unreduced:
-            collective = getattr(lax, rule.reduction)
-            results[0] = collective(results[0], as_axis_name(plan.unreduced))
         return list(map(LocalShard, results, plan.outs, strict=False))
 
     def _deferred_axes(self, eqn: JaxprEqn) -> tuple[str, ...]:
@@ -229,49 +224,39 @@ def weight_side(matmul: JaxprEqn) -> int:
 
 
 def reduce_partial(
-    y: jax.Array,
-    unreduced: Sequence[str],
-    current: DimAxes,
-    target: DimAxes,
-    sizes: dict[str, int],
+    y: jax.Array, unreduced: Sequence[str], current: DimAxes, target: DimAxes
 ) -> jax.Array:
     """Reduces a partial sum, by `psum_scatter` where `target` shards it."""
     remaining = list(unreduced)
     for d, (before, after) in enumerate(zip(current, target, strict=True)):
-        axes = [a for a in after[len(before) :] if sizes[a] > 1]
+        axes = after[len(before) :]
         if axes:
-            y = lax.psum_scatter(y, as_axis_name(axes), scatter_dimension=d, tiled=True)
+            y = lax.psum_scatter(y, axes, scatter_dimension=d, tiled=True)
         remaining = [a for a in remaining if a not in axes]
-    return lax.psum(y, as_axis_name(remaining)) if remaining else y
-
-
-def as_axis_name(axes: Sequence[str]) -> str | tuple[str, ...]:
-    """Converts mesh axes to a collective's `axis_name`."""
-    return axes[0] if len(axes) == 1 else tuple(axes)
+    return lax.psum(y, tuple(remaining)) if remaining else y
 
 
 def reshard(x: Any, current: DimAxes, target: DimAxes, sizes: dict[str, int]) -> Any:
     """Reshards a local shard, by all-to-all, all-gather and slicing."""
-    src, dst = (
-        [tuple(a for a in axes if sizes[a] > 1) for axes in dim_axes]
-        for dim_axes in (current, target)
-    )
-    for d, (before, after) in enumerate(zip(src, dst, strict=True)):
+    src = list(current)
+    for d, (before, after) in enumerate(zip(src, target, strict=True)):
         kept = tuple(os.path.commonprefix([before, after]))
         gathered = before[len(kept) :]
         if not gathered:
             continue
         src[d] = kept
-        to_dims = [e for e, a in enumerate(src) if e != d and dst[e] == (*a, *gathered)]
+        to_dims = [
+            e for e, a in enumerate(src) if e != d and target[e] == (*a, *gathered)
+        ]
         if to_dims:
-            src[to_dims[0]] = dst[to_dims[0]]
-            x = lax.all_to_all(x, as_axis_name(gathered), to_dims[0], d, tiled=True)
+            src[to_dims[0]] = target[to_dims[0]]
+            x = lax.all_to_all(x, gathered, to_dims[0], d, tiled=True)
         else:
-            x = lax.all_gather(x, as_axis_name(gathered), axis=d, tiled=True)
-    for d, (before, after) in enumerate(zip(src, dst, strict=True)):
+            x = lax.all_gather(x, gathered, axis=d, tiled=True)
+    for d, (before, after) in enumerate(zip(src, target, strict=True)):
         new = after[len(before) :]
         if new:
             size = x.shape[d] // math.prod(sizes[a] for a in new)
-            start = lax.axis_index(as_axis_name(new)) * size
+            start = lax.axis_index(new) * size
             x = lax.dynamic_slice_in_dim(x, start, size, d)
     return x

@@ -1,6 +1,6 @@
 """Replaces the collectives that XLA would insert next to matmuls with explicit ones.
 
-Each region (see `regions`) is offered for rewriting as a `jax.shard_map`, in which each
+Each region (see `regions`) is rewritten as a `jax.shard_map`, in which each
 collective is an equation next to its matmul. Other equations are unchanged.
 In a `shard_map` over only some mesh axes, XLA still partitions along the others, so its
 body is treated likewise, and its regions are nested `shard_map`s over those axes.
@@ -8,15 +8,17 @@ body is treated likewise, and its regions are nested `shard_map`s over those axe
 
 import collections
 import functools
-from collections.abc import Callable, Hashable, Iterator, Sequence
-from typing import Any, NamedTuple, Protocol, runtime_checkable
+from collections.abc import Hashable, Iterator, Sequence
+from typing import Any
 
 import jax
 from jax.core import Tracer
 from jax.sharding import AxisType, NamedSharding, PartitionSpec
 
-from jaxlab.overlap import _compat, inlining, primitives, structure
+from jaxlab.overlap import _compat, inlining, interpreter, primitives, structure
 from jaxlab.overlap._compat import Atom, Jaxpr, JaxprEqn, Literal, Var, variables
+from jaxlab.overlap.interpreter import Context
+from jaxlab.overlap.policy import FSDP_GATHER, OVERLAPPED_FORMS, Site, make_site
 from jaxlab.overlap.rewriting.matching import GATHERS, SUMS
 from jaxlab.overlap.spmd import propagation, regions
 from jaxlab.overlap.spmd.local_eval import ANNOTATIONS, Region, weight_side
@@ -32,33 +34,6 @@ OTHER_AXIS_TYPES = (
     "apply overlap inside those, or move the matmul out"
 )
 NOT_INLINED = "it has layouts or mutable arrays: apply overlap inside the jit"
-
-
-class Offer(NamedTuple):
-    """A region, as a function of global arrays with explicit collectives."""
-
-    fn: Callable[..., Sequence[Any]]
-    inputs: list[Var]
-    key: Hashable
-    """Equal for regions that compute the same function from the same source lines."""
-    jaxpr: Jaxpr
-    """The jaxpr that contains it."""
-    indices: list[int]
-    """Its equations in that jaxpr."""
-
-
-@runtime_checkable
-class Rewriter(Protocol):
-    """Rewrites regions, and receives what the partitioner leaves to XLA."""
-
-    def rewrite_region(self, offer: Offer, times: int) -> JaxprEqn | None:
-        """Returns a call that replaces a region that runs `times` times, or None."""
-
-    def report_skipped(self, eqn: JaxprEqn, reason: str) -> None:
-        """Receives a matmul that cannot be partitioned."""
-
-    def report_fsdp(self, eqn: JaxprEqn, weights: Atom) -> None:
-        """Receives an equation whose FSDP weights XLA gathers."""
 
 
 def find_meshes(jaxpr: Jaxpr, shardings: Sequence[NamedSharding | None]) -> list[Any]:
@@ -98,17 +73,8 @@ def _deduplicate_meshes(meshes: list[Any]) -> list[Any]:
     return list(by_shape.values())
 
 
-def infer_mesh(
-    jaxpr: Jaxpr, shardings: Sequence[NamedSharding | None]
-) -> MeshInfo | None:
-    """Infers the mesh from types, constraints or `shardings`; None if not unique."""
-    meshes = find_meshes(jaxpr, shardings)
-    if len(meshes) != 1:
-        return None
-    return _describe_mesh(meshes[0])
-
-
-def _describe_mesh(mesh: Any) -> MeshInfo:
+def describe_mesh(mesh: Any) -> MeshInfo:
+    """Returns a mesh with what partitioning needs to know of it."""
     explicit = _is_explicit(mesh)
     return MeshInfo(
         mesh.abstract_mesh if explicit else mesh, dict(mesh.shape), explicit
@@ -215,22 +181,20 @@ def partition(
     jaxpr: Jaxpr,
     shardings: Shardings,
     mesh: MeshInfo,
-    rewriter: Rewriter,
+    context: Context,
     gathers: regions.Gathers,
-    times: int = 1,
 ) -> Jaxpr:
-    """Returns a jaxpr in which each region that `rewriter` accepts is replaced.
+    """Returns a jaxpr in which each region that gets a ring is replaced.
 
     Args:
         jaxpr: a jaxpr with its calls inlined. It is returned if nothing is replaced.
         shardings: the shardings of the jaxpr's variables.
         mesh: the mesh of those shardings.
-        rewriter: receives each region, and each matmul that is left to XLA.
+        context: the settings and the shared state of the rewrite.
         gathers: the inputs of the jaxpr that are all-gathered copies of other inputs.
             This map is updated in place. If one of the jaxpr's outputs is gathered
             anyway, its copy is added to the map, and to the end of the result's
             outputs.
-        times: how often the jaxpr runs.
     """
     given = dict(gathers)
     shared = regions.share_gathers(jaxpr, shardings, mesh, gathers)
@@ -242,7 +206,7 @@ def partition(
         uses.update(variables(eqn.invars))
     weight_prep = regions.find_weight_prep(shared, shardings)
     for i in sorted(weight_prep):
-        _report_if_gathered(shared.eqns[i], shardings, rewriter)
+        _report_if_gathered(shared.eqns[i], shardings, context)
 
     eqns: list[JaxprEqn] = []
     # An added gather that gets no ring is removed, so that XLA chooses again. This maps
@@ -252,7 +216,7 @@ def partition(
     groups = regions.group_regions(shared, shardings, mesh, excluded=weight_prep)
     for is_region, indices in groups:
         if is_region:
-            call = _offer(shared, indices, uses, shardings, mesh, rewriter, times)
+            call = _rewrite_region(shared, indices, uses, shardings, mesh, context)
             if call is not None:
                 eqns.append(_substitute_operands(call, dropped))
                 changed = True
@@ -264,7 +228,7 @@ def partition(
                 dropped[eqn.outvars[0]] = eqn.invars[0]
                 continue
             if not is_region:
-                eqn = _partition_eqn(eqn, shardings, mesh, rewriter, times)
+                eqn = _partition_eqn(eqn, shardings, mesh, context)
                 changed |= eqn is not shared.eqns[i]
             eqns.append(_substitute_operands(eqn, dropped))
 
@@ -278,15 +242,13 @@ def partition(
     return _compat.with_eqns(jaxpr, eqns, outvars=[*jaxpr.outvars, *kept])
 
 
-def _report_if_gathered(
-    eqn: JaxprEqn, shardings: Shardings, rewriter: Rewriter
-) -> None:
+def _report_if_gathered(eqn: JaxprEqn, shardings: Shardings, context: Context) -> None:
     """Reports an equation that prepares weights, if it all-gathers them."""
     weights = eqn.invars[0]
     before = propagation.lookup(weights, shardings)
     after = shardings[eqn.outvars[0]]
     if regions.find_lost_axes(before, after):
-        rewriter.report_fsdp(eqn, weights)
+        context.record(_describe_fsdp(eqn, weights))
 
 
 def _substitute_operands(eqn: JaxprEqn, replacements: dict[Any, Atom]) -> JaxprEqn:
@@ -326,16 +288,15 @@ def constrain_pads(jaxpr: Jaxpr, mesh: MeshInfo) -> Jaxpr:
     return jaxpr.replace(eqns=eqns)
 
 
-def _offer(
+def _rewrite_region(
     jaxpr: Jaxpr,
     indices: list[int],
     uses: collections.Counter,
     shardings: Shardings,
     mesh: MeshInfo,
-    rewriter: Rewriter,
-    times: int,
+    context: Context,
 ) -> JaxprEqn | None:
-    """Offers a region to `rewriter`, and returns the call that replaces it, if any."""
+    """Returns the call with rings that replaces a region, if it gets any."""
     eqns = [jaxpr.eqns[i] for i in indices]
     matmuls = [eqn for eqn in eqns if eqn.primitive.name == "dot_general"]
     inputs, outputs = _find_boundary(eqns, uses)
@@ -344,7 +305,11 @@ def _offer(
     matmul = matmuls[0]
     if any(v.aval.sharding.spec.unreduced for v in inputs + outputs):
         if any(eqn.primitive.name in ANNOTATIONS for eqn in eqns):
-            rewriter.report_skipped(matmul, "an operand or its result is unreduced")
+            context.record(
+                make_site(
+                    matmul, "skipped", reason="an operand or its result is unreduced"
+                )
+            )
         return None
 
     description, numbers = structure.describe_eqns(eqns, inputs)
@@ -354,7 +319,7 @@ def _offer(
     region = Region(unscoped, outputs, region_shardings, mesh)
     for weights in region.fsdp_weights:
         consumer = next(eqn for eqn in eqns if weights in variables(eqn.invars))
-        rewriter.report_fsdp(consumer, weights)
+        context.record(_describe_fsdp(consumer, weights))
 
     key: list[Hashable] = [description]
     key += region_shardings.values()
@@ -363,15 +328,12 @@ def _offer(
         # A shared trace also shares its sites, which name these lines.
         if eqn.primitive.name == "dot_general" or eqn.primitive.name in ANNOTATIONS:
             key.append(_compat.source_location(eqn))
-    offer = Offer(
-        fn=functools.partial(_run_region, region),
-        inputs=region.inputs,
-        key=tuple(key),
-        jaxpr=jaxpr,
-        indices=indices,
-    )
-    with matmul.ctx.manager:
-        call = rewriter.rewrite_region(offer, times)
+    if tuple(key) not in context.traces:
+        with matmul.ctx.manager:
+            context.traces[tuple(key)] = _trace_region(region, context)
+    call, sites = context.traces[tuple(key)]
+    for site in sites:
+        context.record(site._replace(times=context.times))
     if call is None:
         return None
     return call.replace(
@@ -380,6 +342,27 @@ def _offer(
         source_info=matmul.source_info,
         ctx=matmul.ctx,
     )
+
+
+def _trace_region(
+    region: Region, context: Context
+) -> tuple[JaxprEqn | None, list[Site]]:
+    """Returns the call of a region with rings (None without any), and its sites."""
+    sites: list[Site] = []
+    context = context._replace(record=sites.append)
+    avals = [_compat.abstract_arg(v.aval) for v in region.inputs]
+    explicit, consts = _compat.trace(functools.partial(_run_region, region), avals)
+    closed = jax.make_jaxpr(
+        lambda *xs: interpreter.evaluate(explicit, (), [*consts, *xs], context)
+    )(*avals)
+    if not any(site.form in OVERLAPPED_FORMS for site in sites):
+        return None, sites
+    return _compat.make_jit_eqn(*_compat.open_jaxpr(closed), "region"), sites
+
+
+def _describe_fsdp(eqn: JaxprEqn, weights: Atom) -> Site:
+    what = f"all-gather to {weights.aval.str_short(short_dtypes=True)}"
+    return Site(what, _compat.source_location(eqn), "plain", reason=FSDP_GATHER)
 
 
 def _find_boundary(
@@ -420,24 +403,24 @@ def _run_region(region: Region, *arrays: Any) -> list[Any]:
 
 
 def _partition_eqn(
-    eqn: JaxprEqn, shardings: Shardings, mesh: MeshInfo, rewriter: Rewriter, times: int
+    eqn: JaxprEqn, shardings: Shardings, mesh: MeshInfo, context: Context
 ) -> JaxprEqn:
     """Partitions the bodies of an equation outside the regions, or reports it."""
     name = _compat.get_name(eqn)
     if name == "dot_general" and (reason := _explain_skip(eqn, shardings, mesh)):
-        rewriter.report_skipped(eqn, reason)
+        context.record(make_site(eqn, "skipped", reason=reason))
     if _is_partly_manual(eqn) and find_matmul(_get_body(eqn)):
-        return _partition_shard_map(eqn, shardings, mesh, rewriter, times)
+        return _partition_shard_map(eqn, shardings, mesh, context)
     if name not in _NESTING or inlining.is_ring(eqn):
         return eqn
     if not any(map(find_matmul, _compat.subjaxprs(eqn))):
         return eqn
     body = propagation.nested_body(eqn)
     if body is None:
-        rewriter.report_skipped(eqn, NOT_INLINED)
+        context.record(make_site(eqn, "skipped", reason=NOT_INLINED))
         return eqn
     ins, outs = propagation.body_shardings(body, shardings, shardings)
-    times = times * eqn.params.get("length", 1)
+    context = context._replace(times=context.times * eqn.params.get("length", 1))
     changed = []
 
     def partition_body(parameter: str, jaxpr: Jaxpr) -> Jaxpr:
@@ -445,7 +428,7 @@ def _partition_eqn(
             return jaxpr
         inferred = infer_shardings(jaxpr, ins, outs, mesh)
         gathers = {}
-        result = partition(jaxpr, inferred, mesh, rewriter, gathers, times)
+        result = partition(jaxpr, inferred, mesh, context, gathers)
         changed.append(result is not jaxpr)
         return result.replace(outvars=jaxpr.outvars) if gathers else result
 
@@ -454,13 +437,13 @@ def _partition_eqn(
 
 
 def _partition_shard_map(
-    eqn: JaxprEqn, shardings: Shardings, mesh: MeshInfo, rewriter: Rewriter, times: int
+    eqn: JaxprEqn, shardings: Shardings, mesh: MeshInfo, context: Context
 ) -> JaxprEqn:
     """Partitions the body of a `shard_map` along the axes that it leaves to XLA."""
-    inner_mesh = _describe_mesh(_get_body_mesh(eqn))
+    inner_mesh = describe_mesh(_get_body_mesh(eqn))
     body = inlining.inline_all(_get_body(eqn))
     if reason := find_mesh_obstacle(inner_mesh.mesh):
-        rewriter.report_skipped(find_matmul(body) or eqn, reason)
+        context.record(make_site(find_matmul(body) or eqn, "skipped", reason=reason))
         return eqn
 
     def to_inner(atom: Atom) -> DimAxes | None:
@@ -472,9 +455,9 @@ def _partition_shard_map(
 
     ins = [to_inner(atom) for atom in eqn.invars]
     inferred = infer_shardings(body, ins, [None] * len(body.outvars), inner_mesh)
-    rewriter = adapt_to_manual_code(rewriter, body)
-    report_guessed_weights(body, ins, inferred, inner_mesh, rewriter)
-    result = partition(body, inferred, inner_mesh, rewriter, {}, times)
+    context = adapt_to_manual_code(context, body)
+    report_guessed_weights(body, ins, inferred, inner_mesh, context)
+    result = partition(body, inferred, inner_mesh, context, {})
     if result is body:
         return eqn
     result = result.replace(outvars=body.outvars)
@@ -483,28 +466,16 @@ def _partition_shard_map(
     return inlining.map_bodies(eqn, lambda name, original: result)
 
 
-class _ManualRewriter:
-    """The `Rewriter` of code whose tensor parallelism is manual.
+def adapt_to_manual_code(context: Context, jaxpr: Jaxpr) -> Context:
+    """Lets unknown shardings go unreported if a jaxpr has manual tensor parallelism.
 
     Such code has no reason to annotate the shardings along its remaining axes.
     """
 
-    def __init__(self, rewriter: Rewriter):
-        self.rewriter = rewriter
+    def record(site: Site) -> None:
+        if site.reason != UNKNOWN_SHARDING:
+            context.record(site)
 
-    def rewrite_region(self, offer: Offer, times: int) -> JaxprEqn | None:
-        return self.rewriter.rewrite_region(offer, times)
-
-    def report_skipped(self, eqn: JaxprEqn, reason: str) -> None:
-        if reason != UNKNOWN_SHARDING:
-            self.rewriter.report_skipped(eqn, reason)
-
-    def report_fsdp(self, eqn: JaxprEqn, weights: Atom) -> None:
-        self.rewriter.report_fsdp(eqn, weights)
-
-
-def adapt_to_manual_code(rewriter: Rewriter, jaxpr: Jaxpr) -> Rewriter:
-    """Returns a `_ManualRewriter` if a jaxpr has manual tensor parallelism."""
     partial_sums = set()
     for eqn in iter_global_eqns(jaxpr):
         name = eqn.primitive.name
@@ -512,8 +483,8 @@ def adapt_to_manual_code(rewriter: Rewriter, jaxpr: Jaxpr) -> Rewriter:
             partial_sums.update(eqn.outvars)
         sums_matmul = name in SUMS and partial_sums.intersection(variables(eqn.invars))
         if sums_matmul or name in GATHERS or inlining.is_ring(eqn):
-            return _ManualRewriter(rewriter)
-    return rewriter
+            return context._replace(record=record)
+    return context
 
 
 def report_guessed_weights(
@@ -521,14 +492,14 @@ def report_guessed_weights(
     ins: Sequence[DimAxes | None],
     shardings: Shardings,
     mesh: MeshInfo,
-    rewriter: Rewriter,
+    context: Context,
 ) -> None:
     """Reports matmuls that need no collective only if their weights are replicated.
 
     Propagation assumes that an input is replicated if its entry in `ins` is None and no
     annotation gives its sharding. That guess is doubtful for the weights of a matmul
-    whose operands then leave a mesh axis unused. Such a matmul is reported to
-    `rewriter` as skipped.
+    whose operands then leave a mesh axis unused. Such a matmul is reported as
+    skipped.
     """
     if mesh.explicit:
         return
@@ -548,13 +519,13 @@ def report_guessed_weights(
             weights = variables([eqn.invars[weight_side(eqn)]])
             used = {a for v in operands for axes in shardings[v] for a in axes}
             if guessed.intersection(weights) and parallel_axes - used:
-                rewriter.report_skipped(eqn, UNKNOWN_SHARDING)
+                context.record(make_site(eqn, "skipped", reason=UNKNOWN_SHARDING))
         elif body := propagation.nested_body(eqn):
             known = {v: s for v, s in shardings.items() if v not in guessed}
             inner_ins, _ = propagation.body_shardings(body, known, shardings)
             layouts = propagation.body_shardings(body, shardings, shardings)
             inferred = infer_shardings(body.jaxpr, *layouts, mesh)
-            report_guessed_weights(body.jaxpr, inner_ins, inferred, mesh, rewriter)
+            report_guessed_weights(body.jaxpr, inner_ins, inferred, mesh, context)
 
 
 def _explain_skip(matmul: JaxprEqn, shardings: Shardings, mesh: MeshInfo) -> str:

@@ -38,11 +38,6 @@ class MeshInfo(NamedTuple):
         """The axes that no enclosing `shard_map` has made manual."""
         return set(self.sizes) - set(self.mesh.manual_axes)
 
-    @property
-    def devices(self) -> int:
-        """The number of devices that share the work of one equation."""
-        return count_free_devices(self.mesh)
-
 
 def count_free_devices(mesh: jax.sharding.Mesh | AbstractMesh) -> int:
     """Returns the number of devices along a mesh's automatic and explicit axes."""
@@ -59,15 +54,8 @@ def from_named_sharding(
     entries = list(structure.normalize_sharding(sharding, len(shape)).spec)
     if PartitionSpec.UNCONSTRAINED in entries or set(sharding.mesh.shape) - {*sizes}:
         return None
-    dim_axes = []
-    for entry in entries:
-        if entry is None:
-            dim_axes.append(())
-        elif isinstance(entry, tuple):
-            dim_axes.append(entry)
-        else:
-            dim_axes.append((entry,))
-    return drop_indivisible(tuple(dim_axes), shape, sizes)
+    dim_axes = tuple((x,) if isinstance(x, str) else x or () for x in entries)
+    return drop_indivisible(dim_axes, shape, sizes)
 
 
 def drop_indivisible(
@@ -82,13 +70,7 @@ def drop_indivisible(
 
 def to_spec(sharding: DimAxes) -> PartitionSpec:
     """Converts a sharding to a `PartitionSpec`."""
-    entries = []
-    for axes in sharding:
-        if len(axes) == 1:
-            entries.append(axes[0])
-        else:
-            entries.append(axes or None)
-    return PartitionSpec(*entries)
+    return PartitionSpec(*(axes or None for axes in sharding))
 
 
 def replicated(atom: Atom) -> DimAxes:

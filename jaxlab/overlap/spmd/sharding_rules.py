@@ -6,12 +6,12 @@ sharding it gives partial results, which a collective combines. All rules
 propagate shardings; only the neighbors of matmuls are evaluated on shards (`regions`).
 """
 
+import math
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from jaxlab.overlap import primitives
 from jaxlab.overlap._compat import JaxprEqn
-from jaxlab.overlap.rewriting import dim_tracking
 
 Labels = tuple[Any, ...]
 """One label per dimension; None if the dimension cannot be sharded."""
@@ -111,18 +111,18 @@ def _broadcast(eqn: JaxprEqn) -> ShardingRule:
 
 
 def _reshape(eqn: JaxprEqn) -> ShardingRule:
-    """A dimension can be sharded along its major factor, if the reshape keeps it."""
+    """A dimension can be sharded if a new one starts at the same element."""
     old = eqn.invars[0].aval.shape
     new = eqn.outvars[0].aval.shape
-    layout = dim_tracking.reshape(dim_tracking.identity_layout(old), new)
+    starts = {math.prod(new[:d]): d for d, size in enumerate(new) if size > 1}
     ins: list[Any] = [None] * len(old)
     outs: list[Any] = [None] * len(new)
     max_shards = {}
-    for d, factors in enumerate(layout or ()):
-        if factors and factors[0].stride * factors[0].size == old[factors[0].dim]:
-            label = factors[0].dim
+    for label, size in enumerate(old):
+        d = starts.get(math.prod(old[:label]))
+        if size > 1 and d is not None:
             ins[label] = outs[d] = label
-            max_shards[label] = factors[0].size
+            max_shards[label] = math.gcd(size, new[d])
     return ShardingRule((tuple(ins),), (tuple(outs),), max_shards=max_shards)
 
 

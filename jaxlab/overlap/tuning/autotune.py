@@ -12,7 +12,7 @@ from jaxlab.overlap._compat import is_jitted, is_nnx_jit
 from jaxlab.overlap.analysis.aot import compiler_options
 from jaxlab.overlap.policy import Policy
 from jaxlab.overlap.transform import overlap, plan_rewrite
-from jaxlab.overlap.tuning import store
+from jaxlab.overlap.tuning import choice, store
 from jaxlab.overlap.tuning._compat import get_compiler_options
 from jaxlab.overlap.tuning.consensus import RejectedError, run_on_hosts
 from jaxlab.overlap.tuning.pure_step import PureStep
@@ -52,8 +52,9 @@ def tune(
     interleaved, and `step` is kept unless one is faster by more than the noise.
 
     The result is stored in `$JAXLAB_CACHE/overlap` by program, devices and versions, so
-    a later call measures nothing. All processes of a job must call it together, and all
-    get the same choice.
+    a later call measures nothing, and `overlap(step)` in mode "auto" takes the winner,
+    unless that is a function of your own. All processes of a job must call it together,
+    and all get the same choice.
 
     Args:
         step: a pure function, or one under `jax.jit` or `nnx.jit`, such as a train
@@ -98,8 +99,9 @@ def tune(
         )
     baseline: Any = step if is_jitted(step) else jax.jit(step)
     pure = PureStep(baseline, args)
+    key = choice.describe_step(baseline, *args)
     if not pure.is_needed:
-        return _tune(baseline, args, candidates, seconds, select, force, log)
+        return _tune(baseline, args, key, candidates, seconds, select, force, log)
 
     def select_result(outputs: Any) -> Any:
         result, states = outputs
@@ -111,7 +113,9 @@ def tune(
             for name, candidate in candidates.items()
         }
     converted = pure.convert(baseline)
-    tuning = _tune(converted, pure.args, candidates, seconds, select_result, force, log)
+    tuning = _tune(
+        converted, pure.args, key, candidates, seconds, select_result, force, log
+    )
     if tuning.winner == BASELINE:
         return tuning._replace(step=baseline)
     assert tuning.step is not None
@@ -121,13 +125,17 @@ def tune(
 def _tune(
     baseline: Any,
     args: tuple[Any, ...],
+    key: dict[str, str],
     candidates: Mapping[str, Candidate] | None,
     seconds: int | float,
     select: Callable[[Any], Any] | None,
     force: bool,
     log: Callable[[str], object] | None,
 ) -> Tuning:
-    """Implements `tune` for a `jax.jit` without static arguments."""
+    """Implements `tune` for a `jax.jit` without static arguments.
+
+    `key` is `choice.describe_step` of the user's step.
+    """
     lowered = baseline.lower(*args)
     if jax.tree.structure(lowered.args_info[0]) != jax.tree.structure(args):
         raise ValueError(
@@ -167,7 +175,24 @@ def _tune(
             logger.info(str(tuning))
         else:
             logger.info(f"using the result of {tuning.date}, {tuning.summarize()}")
+        winner = candidates.get(tuning.winner, {})
+        policy, options = _split_candidate(
+            {} if callable(winner) else winner, own_options
+        )
+        choice.save(key, choice.Choice(policy, options, tuning.date))
     return tuning._replace(step=run_on_hosts(builders[tuning.winner]))
+
+
+def _split_candidate(
+    candidate: Policy | dict[str, Any] | tuple[Policy, dict[str, Any]],
+    own: dict[str, Any],
+) -> tuple[Policy, dict[str, Any]]:
+    """Returns a candidate's policy, and its XLA options with the step's `own`."""
+    if isinstance(candidate, dict):
+        return Policy("plain"), own | candidate
+    policy, extra = (candidate, {}) if isinstance(candidate, Policy) else candidate
+    needed = compiler_options("cuda") if jax.default_backend() == "gpu" else {}
+    return policy, merge_options(needed, own | extra)
 
 
 def _fingerprint(
@@ -223,8 +248,6 @@ def list_candidates(
     else:
         candidates["ring-regather"] = Policy("ring", chunks, save_gathered=False)
     candidates["bidirectional"] = Policy("bidirectional", chunks)
-    if device.platform != "cpu":
-        candidates["auto"] = Policy("auto")
     if device.platform == "gpu" and jax.local_device_count() > 1:
         candidates["ring-memcpy"] = saved, merge_options(COPY_ENGINES, own or {})
     return candidates
@@ -282,13 +305,11 @@ def _build(
     if callable(candidate):
         return jit(candidate, donate_argnums=donated, compiler_options=own)
     fn = baseline.__wrapped__
+    policy, options = _split_candidate(candidate, own)
     if isinstance(candidate, dict):
-        return jit(fn, donate_argnums=donated, compiler_options=own | candidate)
-    policy, extra = (candidate, {}) if isinstance(candidate, Policy) else candidate
+        return jit(fn, donate_argnums=donated, compiler_options=options)
     annotated = jit(fn, in_shardings=shardings)
     if not plan_rewrite(annotated, *args, policy=policy).rewritten:
         raise RejectedError("it overlaps nothing; `explain` gives the reasons")
-    needed = compiler_options("cuda") if jax.default_backend() == "gpu" else {}
     overlapped = overlap(annotated, policy=policy, on_skip="ignore")
-    options = merge_options(needed, own | extra)
     return jit(overlapped, donate_argnums=donated, compiler_options=options)

@@ -9,7 +9,7 @@ import contextlib
 import hashlib
 import json
 import os
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -86,7 +86,7 @@ def from_json(stored: Any) -> Tuning:
 def save(tuning: Tuning) -> bool:
     """Writes a result; returns whether any process could. A failure is logged."""
     path = locate(tuning.setup)
-    saved = _write(path, to_json(tuning))
+    saved = write_json(path, to_json(tuning))
     with contextlib.suppress(OSError):
         _locate_blocking(tuning.setup).unlink()
     return any(consensus.all_gather(saved))
@@ -94,24 +94,34 @@ def save(tuning: Tuning) -> bool:
 
 def load(setup: dict[str, str], names: Collection[str]) -> Tuning | None:
     """Returns the newest result of any process whose winner is among `names`."""
-    path = locate(setup)
-    local = None
-    try:
-        tuning = from_json(json.loads(path.read_bytes()))
+
+    def parse(stored: Any) -> Tuning:
+        tuning = from_json(stored)
         if tuning.setup != setup or tuning.winner not in list(names):
             raise ValueError("it is for another program")
-        local = to_json(tuning)
+        return tuning
+
+    results = gather_json(locate(setup), parse)
+    return max(results, key=lambda tuning: tuning.date, default=None)
+
+
+def gather_json[T](path: Path, parse: Callable[[Any], T]) -> list[T]:
+    """Returns each process's copy of a file, if it has one that `parse` accepts."""
+    local = None
+    try:
+        stored = json.loads(path.read_bytes())
+        parse(stored)
+        local = stored
     except FileNotFoundError, NotADirectoryError:
         pass
-    except (OSError, RecursionError, ValueError) as error:
+    except (LookupError, OSError, RecursionError, TypeError, ValueError) as error:
         logger.warning(f"ignoring the tuning result {path}: {error}; tune again")
-    results = [from_json(x) for x in consensus.all_gather(local) if x is not None]
-    return max(results, key=lambda tuning: tuning.date, default=None)
+    return [parse(x) for x in consensus.all_gather(local) if x is not None]
 
 
 def save_blocking(setup: dict[str, str], reasons: dict[str, str]) -> None:
     """Records the candidates that blocked the devices, until a result is saved."""
-    _write(_locate_blocking(setup), reasons)
+    write_json(_locate_blocking(setup), reasons)
 
 
 def load_blocking(setup: dict[str, str]) -> dict[str, str]:
@@ -126,7 +136,8 @@ def _locate_blocking(setup: dict[str, str]) -> Path:
     return locate(setup).with_suffix(".blocking")
 
 
-def _write(path: Path, value: dict[str, Any]) -> bool:
+def write_json(path: Path, value: dict[str, Any]) -> bool:
+    """Writes a file of the store; returns whether it could. A failure is logged."""
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         files.write_text(path, json.dumps(value, indent=1) + "\n")

@@ -6,7 +6,6 @@ import inspect
 import pytest
 
 from jaxlab.overlap import schedule_report
-from jaxlab.overlap.analysis.cost_model import H100
 from tests.overlap.support.traffic import HEAD, MATMUL, analyze
 from tests.support.cases import with_compilers
 
@@ -110,8 +109,8 @@ def test_collectives_in_loops_are_scaled_by_trip_count():
     report = analyze(LOOP)  # 1, 4
     assert [(t.kind, t.times) for t in report.transfers] == [("all-reduce", 2)]
     assert report.sent_bytes == 2 * 2 * 2**21 * 7 // 8
-    once = analyze(LOOP.replace("tuple(%one", "tuple(%three"), hardware=None)
-    assert once.transfers[0].times == 2 and once.seconds is None
+    once = analyze(LOOP.replace("tuple(%one", "tuple(%three"))
+    assert once.transfers[0].times == 2
     unknown = analyze(LOOP.replace("tuple(%one", "tuple(%n"))
     assert [name for name, _ in unknown.unknown] == ["w"]
 
@@ -129,33 +128,6 @@ def test_trip_count_looks_into_fusions():
         "compare(%i, %limit), direction=LT", "fusion(%i), kind=kLoop, calls=%less"
     )
     assert schedule_report(head + LOOP + "}\n").transfers[0].times == 3  # 1, 4, 7
-
-
-def test_exposed_transfer_time():
-    """2 MiB at 50 GB/s take 42.9 us including latency; the matmul takes 50 us."""
-    start = (
-        "  %s = (bf16[1024,1024], bf16[1024,1024]) collective-permute-start(%x), "
-        "source_target_pairs={{0,1},{1,2}}\n"
-    )
-    done = "  %d = bf16[1024,1024] collective-permute-done(%s)\n"
-    wire, matmul = 2**21 / 50e9 + 1e-6, 75000 / 1.5e9
-    hidden, exposed = analyze(start, MATMUL, done), analyze(start, done, MATMUL)
-    assert hidden.exposed_seconds == 0
-    assert hidden.seconds == pytest.approx(matmul)
-    assert exposed.exposed_seconds == pytest.approx(wire)
-    assert exposed.seconds == pytest.approx(wire + matmul)
-    # Transfers in the same direction share a link; opposite ones do not.
-    second = (
-        start.replace("%s ", "%s2 "),
-        done.replace("%d", "%d2").replace("%s", "%s2"),
-    )
-    queued = analyze(start, second[0], MATMUL, done, second[1])
-    assert queued.exposed_seconds == pytest.approx(2 * wire - matmul)
-    back = second[0].replace("{{0,1},{1,2}}", "{{1,0},{2,1}}")
-    assert analyze(start, back, MATMUL, done, second[1]).exposed_seconds == 0
-    # The GPU compiler gives no cycle estimates: 2 x 1024^3 FLOPs, plus a launch.
-    on_gpu = analyze(MATMUL, hardware=H100).seconds
-    assert on_gpu == pytest.approx(2 * 1024**3 / 252e12, rel=0.05)  # as XLA measured
 
 
 TIMES = 3
@@ -232,7 +204,6 @@ def test_every_collective_is_found_exposed_on_every_target(target, rows):
     assert set(counts) >= kinds - {"reduce-scatter"}
     assert len(report.transfers) >= len(kinds)
     assert {t.times for t in report.transfers} == {TIMES}
-    assert report.seconds and report.exposed_seconds
 
 
 @pytest.mark.slow

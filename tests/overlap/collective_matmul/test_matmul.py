@@ -285,7 +285,7 @@ def test_gradients_through_gathered_input_and_epilogue_bias(bidirectional):
 
     def run(op_gathers):
         def local(x, w, b):
-            def activate(p):  # traced at the shape of one block
+            def activate(p):
                 return jnp.where(p > b[None], jnp.tanh(p + b[None]), jnp.sin(b)[None])
 
             if op_gathers:

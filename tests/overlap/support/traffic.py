@@ -3,12 +3,15 @@
 from pathlib import Path
 
 from jaxlab.overlap import schedule_report
-from jaxlab.overlap.analysis.cost_model import V5E, Hardware
 
 # Abridged output of libtpu and the CUDA plugin. %x is bf16[1024,1024], 2 MiB.
 HEAD = (Path(__file__).parent / "collectives.hlo").read_text()
 MATMUL = '  %dot.1 = bf16[1024,1024] convolution(%x, %x), "estimated_cycles":"75000"\n'
 
 
-def analyze(*lines, hardware: Hardware | None = V5E):
-    return schedule_report(HEAD + "".join(lines) + "}\n", hardware)
+def make_module(*lines):
+    return HEAD + "".join(lines) + "}\n"
+
+
+def analyze(*lines):
+    return schedule_report(make_module(*lines))

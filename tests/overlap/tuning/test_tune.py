@@ -251,7 +251,7 @@ def test_result_is_reused_until_anything_changes(cache, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setenv("LIBTPU_INIT_ARGS", "--xla_tpu_scoped_vmem_limit_kib=1")
         assert choose() == "baseline"
-    assert len(list(cache.iterdir())) == 5
+    assert len(list(cache.glob("*.json"))) == 5
     assert choose(force=True) == choose(other=0.5) == "baseline"
 
 
@@ -297,7 +297,7 @@ def test_candidates_and_their_gradients_keep_the_steps_options(monkeypatch, cach
     assert options == {name: [own | more] * 2 for name, more in added.items()}
     for fn in step, jitted:  # other options, another stored result
         quick(fn, x, candidates={})
-    assert len(list(cache.iterdir())) == 3
+    assert len(list(cache.glob("*.json"))) == 3
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""A roofline model of collective matmuls, by which `Policy(mode="auto")` chooses.
+"""A roofline model of collective matmuls, which no accelerator has checked.
 
 The formulas are ours, not those of the T3 paper.
 
@@ -24,14 +24,13 @@ A bidirectional gather also pays for splitting its block. Small weight gradients
 (`ring.MAX_BLOCKWISE_GRAD_BYTES`) are accumulated in each step; larger ones cost a copy
 per block and a final matmul. As in libtpu's schedules for v5e, matmuls access their
 slices without copies, and all blocks of a step arrive before the next step begins.
-`choose_fastest` adds what depends on the rest of the program: see `Surroundings`.
 """
 
 from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple, TypedDict, Unpack
 
-from jaxlab.overlap.analysis import calibration
-from jaxlab.overlap.analysis.calibration import Calibration, Transport
+from benchmarks.overlap.support import calibration
+from benchmarks.overlap.support.calibration import Calibration, Transport
 from jaxlab.overlap.collective_matmul.ring import (
     FLOAT32_BYTES,
     MAX_BLOCKWISE_GRAD_BYTES,
@@ -55,10 +54,6 @@ FORMS: tuple[Form, ...] = (
 MARGIN = 0.05
 """The fraction of the baseline's time that a ring must save. The model is no more
 accurate than that, and the baseline is simpler."""
-
-HIDDEN_FRACTION = 0.5
-"""The fraction of a baseline collective that XLA is expected to hide, if enough matmuls
-are independent of it. In the backward pass of a Llama layer on H100 it hides 5 of 8."""
 
 _COPIES_PER_ADDITION = 1.5
 """An addition reads two blocks and writes one, where a copy reads only one."""
@@ -91,9 +86,6 @@ class Hardware:
     """The rings that its compiler schedules well; no others are chosen."""
     clock: float | None = None
     """Clock rate in Hz for the compiler's cycle estimates; None if it gives none."""
-    copies_operands: bool = False
-    """Whether matmuls and collectives are library calls on contiguous arrays, as on
-    GPU, so that slices and transpositions are copied first."""
     calibration: Calibration | None = None
     """Measured latencies, which replace `latency`, and the measured fractions of `peak`
     and `link_rate`; None: those rates are reached."""
@@ -137,7 +129,7 @@ V6E = _spec("TPU v6e", "TPU v6e", 1600e9, 100e9, 1e-6, True, 0.7e-6, 256, **_NEW
 # gains nothing. The latency is that of an NCCL send. A single chunk is fully overlapped
 # even with XLA's default options.
 GPU_FORMS = FORMS[:1]
-_GPU = dict(forms=GPU_FORMS, copies_operands=True, calibration=calibration.H100)
+_GPU = dict(forms=GPU_FORMS, calibration=calibration.H100)
 H100 = _spec("H100 SXM", "NVIDIA H100", 3350e9, 450e9, 5e-6, False, 3e-6, 128, **_GPU)
 
 HARDWARE = {"v5e": V5E, "v5p": V5P, "v6e": V6E, "h100": H100}
@@ -182,19 +174,6 @@ class Shape(TypedDict):
     itemsize: int
     """Bytes per element, of both the communicated array and the operands."""
     hardware: Hardware
-
-
-class Surroundings(NamedTuple):
-    """The parts of a program that affect one of its collective matmuls."""
-
-    independent_flops: float
-    """FLOPs of other matmuls, which XLA can run during the baseline's collective."""
-    num_matmuls: int
-    """Matmuls that share the collective. A ring launches each in every step."""
-    ring_copy_bytes: int
-    """Bytes that a ring slices or assembles; see `Hardware.copies_operands`."""
-    plain_copy_bytes: int
-    """Bytes that the baseline transposes to make the sharded dimension major."""
 
 
 def predict(
@@ -267,23 +246,19 @@ def choose_fastest(
     margin: float = MARGIN,
     backward: bool = False,
     save_gathered: bool = False,
-    surroundings: Surroundings | None = None,
     **shape: Unpack[Shape],
 ) -> Choice:
     """Returns the fastest ring, or "plain" if none wins by `margin`.
 
     With `backward`, the times include the backward pass. A ring that wins forward can
-    lose there, because regathering sends twice the bytes of the baseline. Without
-    `surroundings`, the baseline's collective is fully exposed and nothing is copied.
-    See `predict` for the other arguments.
+    lose there, because regathering sends twice the bytes of the baseline. The
+    baseline's collective counts as fully exposed. `predict` has the other arguments.
     """
     saved = save_gathered and backward
 
     def seconds(mode: Mode, chunks: int) -> float:
         form: dict[str, Any] = dict(mode=mode, chunks=chunks, save_gathered=saved)
         total = predict(kind, **form, **shape)
-        if surroundings is not None and shape["size"] > 1:
-            total += _surrounding_seconds(kind, mode, backward, surroundings, shape)
         return total + (predict_backward(kind, **form, **shape) if backward else 0.0)
 
     rows = shape["rows"]
@@ -300,32 +275,6 @@ def choose_fastest(
         if candidate < min(limit, best.seconds):
             best = Choice(mode, chunks, candidate, plain)
     return best
-
-
-def _surrounding_seconds(
-    kind: Kind, mode: Mode, backward: bool, around: Surroundings, shape: Shape
-) -> float:
-    """Returns the time that the surroundings add to a form; negative if they hide."""
-    rows, k, n, size = (shape[name] for name in ("rows", "k", "n", "size"))
-    hardware = shape["hardware"]
-    plain = mode == "plain"
-    communicates_backward = backward and kind != "reduce"
-    copied = around.plain_copy_bytes if plain else around.ring_copy_bytes
-    per_pass = (1 if plain else size) * (around.num_matmuls - 1) * hardware.launch
-    if hardware.copies_operands:
-        # A copy reads and writes each byte.
-        per_pass += 2 * copied / (hardware.copy_rate or hardware.memory_rate)
-    seconds = per_pass * (2 if communicates_backward else 1)
-    if not plain:
-        return seconds
-    block = rows / size * (k if kind == "gather" else n) * shape["itemsize"]
-    wire = _plain_seconds(kind, block, size, hardware)
-    hidden = min(wire, around.independent_flops / hardware.peak)
-    if communicates_backward:  # a weight gradient is independent there
-        hidden += min(wire, 2 * rows * k * n / hardware.peak)
-    if hardware.calibration:
-        hidden *= 1 - hardware.calibration.default.contention
-    return seconds - HIDDEN_FRACTION * hidden
 
 
 class _SideWork(NamedTuple):

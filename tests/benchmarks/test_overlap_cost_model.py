@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from benchmarks.overlap.support import cost_model
 from benchmarks.overlap.support.hardware import measure_hardware
-from jaxlab.overlap.analysis import cost_model
 
 KINDS: tuple[cost_model.Kind, ...] = ("gather", "scatter", "reduce")
 RINGS = [(m, c) for m in ("ring", "bidirectional") for c in (1, 2, 4)]
