@@ -48,7 +48,7 @@ def config() -> Run:
     return Run(
         out="runs/finetune_hf",
         steps=500,
-        batch_size=8,
+        batch_size=auto(8),
         seq_len=auto(512),
         model=GPT(dtype=auto("bfloat16"), remat=auto("dots")),
         data=Data(corpus="stdlib", tokenizer="init", isolate_documents=True),

@@ -74,3 +74,20 @@ def test_a_stored_run_keeps_its_batches(run):
     assert not shares(resume.pin_release(run))
     new = dataclasses.replace(config.load(path), out=f"{run.out}-new")
     assert shares(resume.pin_release(new))
+
+
+def test_an_open_batch_size_keeps_the_steps_of_an_epoch(run):
+    tokens = load_tokens(run.data, run.data.corpus)
+
+    def count_steps(run):
+        return (
+            rows.count_sequences(run, tokens)
+            / rows.fit_batch_size(run, tokens).batch_size
+        )
+
+    is_open = dataclasses.replace(run, batch_size=config.auto(64))
+    separate = count_steps(with_data(is_open, share_prefixes=False))
+    assert 0.7 < count_steps(is_open) / separate < 1.42
+    for size in 64, config.auto(jax.device_count()):
+        kept = dataclasses.replace(run, batch_size=size)
+        assert rows.fit_batch_size(kept, tokens).batch_size == size

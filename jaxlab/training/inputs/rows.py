@@ -10,6 +10,7 @@ from jaxlab.data import prefixes
 from jaxlab.errors import ConfigError
 from jaxlab.optimizers import get_inner, replace_inner
 from jaxlab.system.auto import is_auto
+from jaxlab.training import resume
 
 MAX_SHARED_TOKENS = 2**27
 """More tokens of conversations share no prefixes, since each start reads them all."""
@@ -74,3 +75,18 @@ def adapt_to_rows(run: config.Run, tokens: data.Tokens, resumes: bool) -> config
         return run
     inner = dataclasses.replace(inner, lr=round(inner.lr / DPO_LR_DIVISOR, 15))
     return dataclasses.replace(run, optimizer=replace_inner(run.optimizer, inner))
+
+
+def fit_batch_size(run: config.Run, tokens: data.Tokens) -> config.Run:
+    """Halves an open batch size, until an epoch has about its steps without sharing."""
+    if not is_auto(run, "batch_size") or run.island or has_pairs(tokens):
+        return run
+    if (stored := resume.read_resumed_json(run)) is not None:
+        return dataclasses.replace(run, batch_size=stored["batch"])
+    separate = data.count_sequences(tokens, run.seq_len, run.data.overlong)
+    wanted = run.batch_size * count_sequences(run, tokens) / separate
+    size = int(run.batch_size)
+    smallest = jax.device_count() * max(run.grad_accum_steps, 1)
+    while size % (2 * smallest) == 0 and size > 2**0.5 * wanted:
+        size //= 2
+    return dataclasses.replace(run, batch_size=size)

@@ -211,7 +211,7 @@ def _load_inputs(
     before_bpe = partial(compiler.guess_program, run)
     tokens = load_tokens(run.data, run.data.corpus, before_bpe)
     run = rows.adapt_to_rows(run, tokens, resumes=before is not None)
-    run = resolve_seq_len(run, tokens)
+    run = rows.fit_batch_size(resolve_seq_len(run, tokens), tokens)
     run = choose_trainable_tokens(run, tokens, resumes=before is not None)
     base_hash = saved_run.fingerprint_init(run.init)
     hashes = {
