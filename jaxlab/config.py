@@ -183,21 +183,26 @@ class Parallel:
     as ring-regather; ring-saved: keeps gathered activations for the backward pass;
     ring-regather: gathers them again, to save memory; bidirectional: rings in both
     directions; ring-memcpy: ring-saved by the copy engines of a process's GPUs; auto:
-    rings where they are predicted to be faster"""
+    the same as best"""
     microbatches: int = 0
     """maximum number of pipeline micro-batches; more shrink the pipeline bubble; 0:
     four per stage"""
 
     @property
+    def is_tuned(self) -> bool:
+        """Whether `overlap` leaves the mode to `jaxlab overlap tune`."""
+        return self.overlap in ("best", "auto")
+
+    @property
     def is_manual(self) -> bool:
         """Whether `overlap` names a mode with manual collectives."""
-        return self.overlap not in ("best", "off", "xla", "maxtext")
+        return not self.is_tuned and self.overlap not in ("off", "xla", "maxtext")
 
     def resolve(
         self, model: Model, mesh: "Mesh", length: int, freezes: bool, best: str = "off"
     ) -> "Parallel":
         """Replaces overlap `best` by the mode `best`; no other argument matters."""
-        mode = best if self.overlap == "best" else self.overlap
+        mode = best if self.is_tuned else self.overlap
         return dataclasses.replace(self, overlap=mode)
 
     def build(

@@ -46,11 +46,13 @@ class Options:
 
 def summarize(compiled: Any) -> dict[str, Any]:
     """Returns one device's memory, and its traffic in a step by kind of collective."""
+    from benchmarks.overlap.support.cost_model import H100
+    from benchmarks.overlap.support.timeline import predict_time
     from jaxlab.overlap import schedule_report
-    from jaxlab.overlap.analysis.cost_model import H100
 
-    data_sheet = dataclasses.replace(H100, calibration=None)
-    report, memory = schedule_report(compiled, data_sheet), compiled.memory_analysis()
+    predicted = predict_time(compiled, dataclasses.replace(H100, calibration=None))
+    report = schedule_report(compiled)
+    memory = compiled.memory_analysis()
     overlapped = {window.name for window in report.windows if window.dots}
     traffic = {}
     for kind in sorted({transfer.kind for transfer in report.transfers}):
@@ -70,8 +72,8 @@ def summarize(compiled: Any) -> dict[str, Any]:
         "state_gib": round(state / 2**30, 1),
         "total_gib": round((state + temporary) / 2**30, 1),
         "collectives": traffic,
-        "predicted_seconds_on_nvlink": report.seconds,
-        "predicted_exposed_seconds_on_nvlink": report.exposed_seconds,
+        "predicted_seconds_on_nvlink": predicted.seconds,
+        "predicted_exposed_seconds_on_nvlink": predicted.exposed_seconds,
         "not_analyzed": report.unknown,
     }
 

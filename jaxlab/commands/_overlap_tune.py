@@ -207,6 +207,6 @@ def main(arguments: list[str]) -> None:
                 f"{tuning.winner}"
             )
         use = "uses it"
-        if run.parallel.overlap != "best":
+        if not run.parallel.is_tuned:
             use = f"uses it with --parallel.overlap best, not {run.parallel.overlap}"
         logger.info(f"stored in {store.locate(tuning.setup)}; `jaxlab train` {use}")

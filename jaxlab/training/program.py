@@ -198,7 +198,7 @@ def _build_step(
         balance_loss=_choose_balance_loss(plan),
         dpo_beta=run.dpo_beta,
     )
-    if manual and manual.gradient:
+    if manual:
         gradient = manual.gradient
         is_manual = True
         options = manual.compiler_options

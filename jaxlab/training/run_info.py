@@ -174,7 +174,7 @@ def find_ineffective_settings(program: Program) -> Iterator[str]:
                 "return names for dimensions that it divides (docs/own_model.md)"
             )
     report: Any = program.overlap_report and program.overlap_report()
-    if report is not None and not report.rewritten and program.overlap_mode != "auto":
+    if report is not None and not report.rewritten:
         yield (
             f"parallel.overlap {program.overlap_mode} overlaps nothing; the reasons "
             f"are in {run.out}/{OVERLAP_FILE}"
@@ -274,11 +274,8 @@ def _format_overlap(program: Program) -> Iterator[str]:
         yield "tensor    manual collectives, not overlapped with the matmuls"
     else:
         report: Any = program.overlap_report()
-        if mode == "auto" and not report.rewritten:
-            yield "tensor    XLA inserts the collectives: auto predicts no gain"
-        else:
-            count = f"{len(report.rewritten)} of {len(report.sites)} collectives"
-            yield f"tensor    {count} are overlapped ({mode}); see {OVERLAP_FILE}"
+        count = f"{len(report.rewritten)} of {len(report.sites)} collectives"
+        yield f"tensor    {count} are overlapped ({mode}); see {OVERLAP_FILE}"
 
 
 def _format_monitor(run: config.Run) -> Iterator[str]:

@@ -43,6 +43,11 @@ BREAKS = {
     "`Checkpoints.orbax`": (
         r"\.Checkpoints: the argument ('orbax'|'other_items'|.* is not number)",
     ),
+    "`overlap` predicts no times": (
+        r"\.overlap\.(Hardware|Report\.exposed_seconds) is gone",
+        r"\.overlap\.(Policy|schedule_report): the argument 'hardware' is gone",
+        r"\.overlap\.(Report|Site): the argument '(\w*seconds|error|times)' is ",
+    ),
     "`Recorder.record_gc_pauses`": (r"\.record_gc_pauses is gone",),
     "the supervisor's own straggler test": (
         r"\.detect_slow is gone",

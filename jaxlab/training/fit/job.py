@@ -61,7 +61,7 @@ def _choose_overlap(plan: StatePlan) -> tuple[str, str | None]:
     All processes must call it together.
     """
     modes = overlap_choice.list_modes(plan.mesh)
-    if plan.run.parallel.overlap != "best" or len(modes) == 1:
+    if not plan.run.parallel.is_tuned or len(modes) == 1:
         return "off", None
     tuning = overlap_choice.load_choice(plan, plan.mesh)
     if tuning is None:
