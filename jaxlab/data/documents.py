@@ -103,11 +103,6 @@ def has_loss_mask(text: str) -> bool:
     return isinstance(text, Conversation)
 
 
-def is_pair(text: str) -> bool:
-    """Returns whether a document is a preference pair."""
-    return isinstance(text, Conversation) and text.rejected is not None
-
-
 def hash_content(text: str) -> RowHash:
     """Returns the hashes of a document's prompt and of its whole record."""
     if isinstance(text, Conversation):

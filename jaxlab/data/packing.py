@@ -47,10 +47,9 @@ class Packing(NamedTuple):
     groups: np.ndarray  # int64; the chunks of a group can take each other's slots
     cut: int = 0  # number of conversations that were split
     truncated: int = 0  # conversations that lost their last turns
-    dropped: int = 0  # overlong conversations that were dropped
+    dropped: int = 0  # overlong conversations, or pairs, that were dropped
     without_loss: int = 0  # conversations dropped because nothing is in the loss
     lost_targets: int = 0  # loss tokens in what was truncated or dropped
-    dropped_pairs: int = 0  # preference pairs that are longer than a sequence
     shared: int = 0  # positions that shared prefixes save
 
     @property
@@ -69,11 +68,6 @@ class Packing(NamedTuple):
         if self.shared:
             saved = self.shared / self.sizes.sum()
             text += f"; shared prefixes save {saved:.1%} of the tokens"
-        if self.dropped_pairs:
-            text += (
-                f"; {self.dropped_pairs:,} pairs longer than {self.length} tokens are"
-                " dropped"
-            )
         if self.cut:
             text += f"; {self.cut:,} longer than {self.length} tokens are split"
         if self.truncated or self.dropped:
@@ -180,14 +174,6 @@ def measure_longest_conversation(flags: TokenArray | None) -> int:
     sizes = np.diff(starts, append=len(flags))
     has_prompt = flags[starts] & IN_LOSS == 0  # else it is plain text, which is split
     return int(sizes[has_prompt].max(initial=1)) - 1
-
-
-def measure_lost_fraction(flags: TokenArray, length: int) -> float:
-    """Returns the fraction of the tokens in the loss that truncation removes."""
-    spans = find_spans(flags)
-    sizes = np.diff(spans.document_starts, append=len(flags))
-    lost = _fit_documents(spans, sizes, length, "truncate")[1]["lost_targets"]
-    return lost / max(int((spans.loss_stops - spans.loss_starts).sum()), 1)
 
 
 def find_spans(flags: TokenArray) -> Spans:

@@ -16,7 +16,7 @@ import numpy as np
 
 from jaxlab.data import packing
 from jaxlab.data.packing import Overlong, Packing
-from jaxlab.data.report import PAIR_ROW_START
+from jaxlab.data.report import IN_LOSS, PAIR_ROW_START
 from jaxlab.data.sharded_array import TokenArray
 
 MIN_GROUP_PREFIXES = (64, 16)
@@ -109,8 +109,11 @@ def pack_examples(
     """
     if has_pairs(flags):
         examples = index_pairs(tokens, flags, share)
-        kept = np.flatnonzero(examples.positions_n <= length)
-        counts = {"dropped_pairs": len(examples.prompts_n) - len(kept)}
+        fits_n = examples.positions_n <= length
+        kept = np.flatnonzero(fits_n)
+        targets_n = np.add.reduceat(flags[:] & IN_LOSS, examples.starts_nr[:, 0])
+        lost = targets_n[~fits_n]
+        counts = {"dropped": len(lost), "lost_targets": int(lost.sum())}
     elif not share:
         packed = packing.pack(flags, length, overlong)
         order_n1 = np.argsort(packed.starts)[:, None]

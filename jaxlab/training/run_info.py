@@ -301,7 +301,7 @@ def write_run_files(
     writer.hparams(
         settings | {"0_parameters": count_weights(program)}, trial_id=run.out
     )
-    writer.layout(_make_layout(program, rows.has_pairs(tokens)))
+    writer.layout(_make_layout(program))
     writer.copy_tags(OVERVIEW_TAGS)
     report = program.overlap_report and program.overlap_report()
     if report is not None:
@@ -325,7 +325,7 @@ def write_config(run: Any, out: storage.AnyPath) -> None:
     storage.write_text(out / "config.json", text + "\n")
 
 
-def _make_layout(program: Program, has_pairs: bool) -> dict[str, dict[str, str]]:
+def _make_layout(program: Program) -> dict[str, dict[str, str]]:
     """Returns the charts of TensorBoard's Custom Scalars page, the losses first."""
     first = {
         "Training and held-out loss (nats per token)": "(train|eval)/(quick_)?loss$"
@@ -336,7 +336,7 @@ def _make_layout(program: Program, has_pairs: bool) -> dict[str, dict[str, str]]
     layout = {
         "Overview": first,
         "Data": {
-            "Token accuracy": "train/token_accuracy",
+            "Accuracy": "(train|eval)/(token_)?accuracy",
             "Tokens in the loss, per step": "train/loss_tokens",
             "Epoch": "train/epoch",
         },
@@ -354,12 +354,6 @@ def _make_layout(program: Program, has_pairs: bool) -> dict[str, dict[str, str]]
             ),
         },
     }
-    if has_pairs:
-        layout["Data"] = {
-            "Pairs in the right order": "(train|eval)/accuracy",
-            "Mean margin": "(train|eval)/margin",
-            "Epoch": "train/epoch",
-        }
     if program.model.routed is not None:
         layout["Optimization"]["Load of the busiest expert"] = "train/expert_load"
     if program.outer:

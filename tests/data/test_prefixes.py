@@ -95,5 +95,6 @@ def test_a_pair_that_does_not_fit_is_counted():
     ids, flags = write_tokens(rows, pairs=True)
     for share, length in (True, 10), (False, 14):
         packing = pack_examples(ids, flags, length, "split", share)[1]
-        assert (packing.sequences, packing.dropped_pairs, packing.padding) == (1, 1, 0)
+        assert (packing.sequences, packing.dropped, packing.padding) == (1, 1, 0)
+        assert packing.lost_targets == 33
         assert not pack_examples(ids, flags, length - 1, "split", share)[1].sequences

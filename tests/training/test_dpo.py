@@ -189,5 +189,5 @@ def test_settings_that_do_not_suit_pairs_are_rejected(flags, message):
 
 def test_losing_many_pairs_needs_consent():
     run = dataclasses.replace(parse("--seq-len 20"), init=config.Init())
-    with pytest.raises(UserError, match="of the pairs .* --data.overlong drop$"):
+    with pytest.raises(UserError, match="of the response tokens .* --seq-len 128"):
         resolve_seq_len(run, load_pairs(run))

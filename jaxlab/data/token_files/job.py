@@ -35,7 +35,6 @@ from jaxlab.data.documents import (
     ReadOptions,
     has_loss_mask,
     hash_content,
-    is_pair,
     read_file,
 )
 from jaxlab.data.id_columns import TokenIds
@@ -334,7 +333,9 @@ def _scan_part(job: _Job, number: int) -> dict[str, Any]:
                 counts[file.split or "train"] += 1
                 counts["characters"] += len(document.text)
                 counts["conversations"] += is_used and has_loss_mask(document.text)
-                counts["pairs"] += is_used and is_pair(document.text)
+                counts["pairs"] += is_used and bool(
+                    getattr(document.text, "rejected", "")
+                )
                 counts["tokenized"] += is_used and isinstance(document.text, TokenIds)
                 if file.split in _TRAINED_SPLITS:
                     sample.add(_hash_document(job, document))

@@ -106,7 +106,7 @@ def _describe_packing(
     if (flags := tokens.flags("eval")) is not None and len(flags):
         share = share and has_pairs(flags)
         _, packing = pack_examples(tokens.eval, flags, length, overlong, share)
-        if packing.dropped_pairs or (packing.sequences and packing.lost_targets):
-            yield f"held out: {packing}"
-        elif not packing.sequences:
+        if not (packing.sequences or has_pairs(flags)):
             yield f"held out: no response fits into {length} tokens, so they are split"
+        elif packing.lost_targets:
+            yield f"held out: {packing}"

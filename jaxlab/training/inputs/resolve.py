@@ -3,9 +3,8 @@
 import dataclasses
 import math
 from collections.abc import Callable
+from functools import partial
 from typing import Any
-
-import numpy as np
 
 from jaxlab import config, data, storage
 from jaxlab.core.model import SupportsPretrained, implements
@@ -205,15 +204,12 @@ def resolve_seq_len(run: config.Run, tokens: data.Tokens) -> config.Run:
 def _check_lost_tokens(
     run: config.Run, name: str, corpus: data.Tokens, longest: int
 ) -> None:
-    flags = corpus.flags("train")
-    if rows.has_pairs(corpus):
-        lost = np.mean(_measure_pairs(run, corpus, "train") > run.seq_len)
-        part = "pairs"
-        choices = "drop"
-    else:
-        lost = 0 if flags is None else packing.measure_lost_fraction(flags, run.seq_len)
-        part = "response tokens"
-        choices = "truncate, drop or split"
+    if (flags := corpus.flags("train")) is None:
+        return
+    share = rows.has_pairs(corpus) and rows.shares_prefixes(run, corpus)
+    _, packed = prefixes.pack_examples(corpus.train, flags, run.seq_len, "auto", share)
+    _, starts, stops = packing.find_spans(flags)
+    lost = packed.lost_targets / max(int((stops - starts).sum()), 1)
     if lost <= MAX_LOST_FRACTION:
         return
     length = _round_up(longest)
@@ -224,24 +220,19 @@ def _check_lost_tokens(
     elif context:
         caveat = f" but exceeds the model's context of {context}"
     raise UserError(
-        f"a sequence length of {run.seq_len} loses {lost:.1%} of the {part} of {name}; "
-        f"pass --seq-len {length}, which fits every conversation{caveat}, "
-        f"or --data.overlong {choices}"
+        f"a sequence length of {run.seq_len} loses {lost:.1%} of the response tokens "
+        f"of {name}; pass --seq-len {length}, which fits every conversation{caveat}, "
+        "or --data.overlong truncate, drop or split"
     )
 
 
-def _measure_pairs(run: config.Run, tokens: data.Tokens, split: str) -> np.ndarray:
-    """Returns the positions that each preference pair of a split needs."""
-    flags: Any = tokens.flags(split)
-    share = rows.shares_prefixes(run, tokens)
-    return prefixes.index_pairs(getattr(tokens, split), flags, share).positions_n
-
-
 def _measure_longest_example(run: config.Run, tokens: data.Tokens) -> int:
-    if rows.has_pairs(tokens):
-        return max(int(_measure_pairs(run, tokens, x).max()) for x in ("train", "eval"))
-    flags = tokens.flags("train"), tokens.flags("eval")
-    return max(map(packing.measure_longest_conversation, flags))
+    flags: Any = tokens.flags("train"), tokens.flags("eval")
+    if not rows.has_pairs(tokens):
+        return max(map(packing.measure_longest_conversation, flags))
+    index = partial(prefixes.index_pairs, share=rows.shares_prefixes(run, tokens))
+    splits = map(index, (tokens.train, tokens.eval), flags, strict=True)
+    return max(int(pairs.positions_n.max()) for pairs in splits)
 
 
 def _round_up(length: int) -> int:

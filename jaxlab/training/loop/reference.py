@@ -4,7 +4,7 @@ Only pairs that the run will read are scored, before its first step. The results
 kept in the run folder, so a resumed run has the same ones and needs no second model.
 """
 
-import io
+import json
 import time
 from collections.abc import Callable
 from functools import cache, partial
@@ -23,7 +23,7 @@ from jaxlab.data import Batch, Tokens
 from jaxlab.data.packing import find_spans
 from jaxlab.data.token_files.folder import hash_json
 from jaxlab.parallel.host_batch import local_rows, put_batch
-from jaxlab.parallel.multihost import broadcast_bytes
+from jaxlab.parallel.multihost import broadcast_from_process_0
 from jaxlab.system import logs
 from jaxlab.training.inputs.provenance import Input, Provenance
 from jaxlab.training.program import Program, micro_batch_tokens
@@ -60,10 +60,11 @@ class Reference:
 
         The dataset `batches` has the rows of all processes.
         """
-        path = self._folder / f"{split}-{self._key}.npy"
+        path = self._folder / f"{split}-{self._key}.json"
         flags: Any = tokens.flags(split)
-        log_odds = _load(path, len(find_spans(flags).document_starts))
-        stored = log_odds.copy()
+        load = partial(_load, path, len(find_spans(flags).document_starts))
+        stored = np.array(broadcast_from_process_0(load), np.float32)
+        log_odds = stored.copy()
         last_save = time.monotonic()
         for number, batch in enumerate(batches, 1):
             self._fill(log_odds, batch)
@@ -103,15 +104,11 @@ def _score(program: Program, weights: Any, batch: Batch) -> jax.Array:
     return jax.lax.map(score, pieces).reshape(batch.mask_abt.shape)
 
 
-def _load(path: storage.AnyPath, pairs: int) -> np.ndarray:
-    is_stored = jax.process_index() == 0 and path.is_file()
-    stored = broadcast_bytes(path.read_bytes() if is_stored else b"")
-    return np.load(io.BytesIO(stored)) if stored else np.full(pairs, np.nan, np.float32)
+def _load(path: storage.AnyPath, pairs: int) -> list[float]:
+    return json.loads(path.read_text()) if path.is_file() else [np.nan] * pairs
 
 
 def _save(path: storage.AnyPath, log_odds: np.ndarray) -> None:
     if jax.process_index() == 0:
-        buffer = io.BytesIO()
-        np.save(buffer, log_odds)
         path.parent.mkdir(parents=True, exist_ok=True)
-        storage.write_bytes(path, buffer.getbuffer())
+        storage.write_text(path, json.dumps(log_odds.tolist()))
