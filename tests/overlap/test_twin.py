@@ -481,6 +481,16 @@ def test_default_mode_takes_what_tune_has_measured(
     assert not rings and "ignoring the tuning result" in caplog.text
 
 
+@pytest.mark.slow
+def test_cotangent_gets_its_ring_before_the_recomputed_forward_pass():
+    """Its weight gradient comes first in the jaxpr, but has to wait for that pass."""
+    network = Network(stream="width", constrains_hidden=True, layers="rematerialized")
+    step = jax.jit(jax.grad(network.compute_loss))
+    report = explain(step, *network.make_arguments(), policy=RING, log=len)
+    lines = [site.where for site in report.rewritten if "all-gather" in site.what]
+    assert len(set(lines)) == 2  # of the input, and of the output's cotangent
+
+
 def test_gathers_of_fsdp_get_one_line(caplog):
     network = Network("gated", data=2, fsdp=True, layers="unrolled")
     step = jax.jit(network.compute_loss)
