@@ -9,7 +9,7 @@ from jaxlab.data.chat import layouts, preferences
 from jaxlab.data.chat.messages import Messages
 from jaxlab.data.chat.template import Conversation
 from jaxlab.data.chat.turns import join_pair
-from jaxlab.data.report import Report
+from jaxlab.data.report import UNUSED_PAIR, Report
 from jaxlab.data.splits import RowHash, hash_messages, hash_text
 from jaxlab.errors import UserError
 from jaxlab.storage import AnyPath
@@ -207,20 +207,12 @@ def _is_pair(
     row: Mapping[str, Any], mapping: Mapping[str, str], notes: list[str]
 ) -> bool:
     """Returns whether a record is preference data, and has no response besides."""
-    if (names := preferences.find_pair_columns(row, mapping)) is None:
-        return False
-    if "chosen" in mapping:
-        return True
-    if "response" in mapping:
+    if preferences.find_pair_columns(row, mapping) is None or "response" in mapping:
         return False
     messages = layouts.parse_conversation(row, mapping)
-    if not messages or messages[-1]["role"] != "assistant":
+    if "chosen" in mapping or not messages or messages[-1]["role"] != "assistant":
         return True
-    if not mapping:
-        notes.append(
-            "dropped: a preference pair beside a response; for DPO, pass --data.columns"
-            " chosen={} rejected={}".format(*names)
-        )
+    notes += [] if mapping else [UNUSED_PAIR]
     return False
 
 

@@ -27,6 +27,7 @@ PAIR_ROW_START = 4
 """The bit that marks the first tokens of a document's chosen and rejected row."""
 IN_THE_LOSS = "response in the loss"
 AS_CONTEXT = "response as context"
+UNUSED_PAIR = "dropped: a preference pair, as the row has a response besides"
 _UNUSED = "unused column: "
 _MAX_NOTES = 200  # notes quote the data, so there could be as many as records
 _EXAMPLE_TOKENS = 2**16

@@ -15,7 +15,6 @@ from jaxlab.training.inputs.provenance import Input, read_provenance
 from jaxlab.training.loop.reference import locate_reference
 
 SETTINGS = ("steps", "epochs", "batch_size", "seq_len", "seed", "optimizer")
-SCORES = {"eval/loss": "Held-out loss", "eval/accuracy": "Held-out accuracy"}
 
 
 def format_card(
@@ -39,10 +38,8 @@ def format_card(
     facts["Hash of the training data"] = f"`{corpus.content_hash or 'not recorded'}`"
     facts["Loss"] = "DPO, per pair" if is_dpo else "Cross-entropy, in nats per token"
     scores = records.read_metrics(folder / "checkpoints" / str(step))
-    facts[SCORES["eval/loss"]] = "Not evaluated at this step"
-    for tag, label in SCORES.items():
-        if tag in scores:
-            facts[label] = f"{float(scores[tag]):.4f}"
+    loss = scores.get("eval/loss")
+    facts["Held-out loss"] = "Not evaluated" if loss is None else f"{float(loss):.4f}"
     names = [*SETTINGS, *["lora"] * bool(run.lora.rank), *["dpo_beta"] * is_dpo]
     described = redact_tree(config.to_json(run, stored=False))
     settings = {name: described[name] for name in names}

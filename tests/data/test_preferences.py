@@ -122,7 +122,7 @@ def test_a_row_with_its_own_response_trains_on_that(tmp_path, render):
     report = Report()
     [(_, text)] = read_corpus(file, render=render, report=report)
     assert text.rejected is None
-    assert "--data.columns chosen=chosen rejected=rejected" in " ".join(report.lines())
+    assert report.count("dropped: a preference pair") == 1
 
 
 @pytest.mark.parametrize(

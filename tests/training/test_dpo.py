@@ -191,3 +191,17 @@ def test_losing_many_pairs_needs_consent():
     run = dataclasses.replace(parse("--seq-len 20"), init=config.Init())
     with pytest.raises(UserError, match="of the response tokens .* --seq-len 128"):
         resolve_seq_len(run, load_pairs(run))
+
+
+def test_a_new_run_must_choose_between_a_pair_and_a_response():
+    write_rows(Path("pairs.jsonl"), [row | {"completion": " hm"} for row in TEXTS[:32]])
+    run = dataclasses.replace(parse(), data=config.Data("pairs.jsonl", cache="cache"))
+    with pytest.raises(UserError, match="chosen=NAME rejected=NAME"):
+        rows.adapt_to_rows(run, load_pairs(run), resumes=False)
+    assert rows.adapt_to_rows(run, load_pairs(run), resumes=True) == run
+    for columns in ("response=completion",), ("chosen=chosen", "rejected=rejected"):
+        options = dataclasses.replace(run.data, columns=columns)
+        mapped = dataclasses.replace(run, data=options)
+        tokens = load_pairs(mapped)
+        assert rows.adapt_to_rows(mapped, tokens, resumes=False) == mapped
+        assert rows.has_pairs(tokens) == (len(columns) == 2)

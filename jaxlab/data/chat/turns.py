@@ -87,7 +87,7 @@ class Renderer:
         if messages.is_text:
             notes.append(
                 "converted: a pair of texts gets no chat template, as in TRL, unless"
-                " --data.columns names its prompt"
+                " the columns are mapped, as by prompt=prompt"
             )
             return join_pair(messages, notes) or []
         turns = _place_system(messages, self._dialect, notes)

@@ -7,6 +7,7 @@ import jax
 from jaxlab import config, data
 from jaxlab.core.model import Model, build_model, document_end, takes_segments
 from jaxlab.data import prefixes
+from jaxlab.data.report import UNUSED_PAIR
 from jaxlab.errors import ConfigError
 from jaxlab.optimizers import get_inner, replace_inner
 from jaxlab.system.auto import is_auto
@@ -58,6 +59,12 @@ def adapt_to_rows(run: config.Run, tokens: data.Tokens, resumes: bool) -> config
     if jax.default_backend() == "tpu" and not resumes:  # see `kernels.attention`
         options = dataclasses.replace(run.data, share_prefixes=False)
         run = dataclasses.replace(run, data=options)
+    if UNUSED_PAIR in tokens.meta.get("report", {}).get("notes", ()) and not resumes:
+        raise ConfigError(
+            f"the rows of {run.data.corpus} have a preference pair and a response; for "
+            "DPO pass --data.columns chosen=NAME rejected=NAME, or else name the "
+            "response's column with response=NAME or messages=NAME"
+        )
     others = [tokens.flags("eval"), *(x.tokens.flags("train") for x in tokens.mix)]
     if not (has_pairs(tokens) or any(map(prefixes.has_pairs, others))):
         return run
