@@ -157,7 +157,8 @@ def measure_case(workers: Workers, case: str, options: Options, folder: str) -> 
             for name, arm in ("xla", best), ("overlap", RING):
                 profiles[name] = summarize_profile(workers.call("profile", arm)[0])
                 usage = [workers.call("count_cpu", arm) for _ in range(3)]
-                user, kernel = np.median(np.sum(usage, axis=1), axis=0).round().tolist()
+                totals = np.sum(usage, axis=1).T  # over the processes
+                user, kernel = (round(median(x)) for x in totals)
                 profiles[name] |= {"cpu_ms": user, "kernel_cpu_ms": kernel}
     facts = {"xla": baselines[0], "compute_ms": round(compute), "sent_bytes": size}
     return facts | {"error": max(errors), "rates": rows, "profiles": profiles}

@@ -9,6 +9,7 @@ without the device.
 from jaxlab.overlap.analysis.aot import aot_compile, compiler_options, target_mesh
 from jaxlab.overlap.analysis.hlo_collectives import collectives
 from jaxlab.overlap.analysis.schedule import Report, Window, schedule_report
+from jaxlab.overlap.autotune import tune
 from jaxlab.overlap.collective_matmul.matmul import (
     OverlapSkipped,
     all_gather_matmul,
@@ -17,7 +18,6 @@ from jaxlab.overlap.collective_matmul.matmul import (
 )
 from jaxlab.overlap.policy import Explanation, Policy, Site
 from jaxlab.overlap.transform import explain, overlap
-from jaxlab.overlap.tuning.autotune import tune
 from jaxlab.overlap.tuning.result import Tuning
 
 __all__ = [

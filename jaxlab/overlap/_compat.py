@@ -396,9 +396,9 @@ def propagate_to_results(
         For each result by its name, such as "result[0]", the mesh axes of each
         dimension. None if Shardy is not available.
     """
-    ir = find_private("jax._src.lib.mlir:ir")
-    passes = find_private("jax._src.lib.mlir:passmanager")
-    sdy = find_private("jax._src.lib.mlir.dialects:sdy")
+    ir = find_private("jaxlib.mlir.ir")
+    passes = find_private("jaxlib.mlir.passmanager")
+    sdy = find_private("jaxlib.mlir.dialects.sdy")
     uses_shardy = getattr(jax.config, "jax_use_shardy_partitioner", True)
     if ir is None or passes is None or sdy is None or not uses_shardy:
         return None

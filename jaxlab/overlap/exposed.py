@@ -69,11 +69,13 @@ def reconcile_sites(
     unmatched = {
         i: site for i, site in enumerate(planned) if site.form not in OVERLAPPED_FORMS
     }
+    fsdp_groups: set[DeviceGroups] = set()
 
     def claim_site(collective: Exposed, candidates: Sequence[int]) -> bool:
         for i in candidates:
             if i in unmatched and _may_describe(planned[i], collective):
-                del unmatched[i]
+                if unmatched.pop(i).reason == FSDP_GATHER:
+                    fsdp_groups.add(collective.groups)
                 return True
         return False
 
@@ -88,10 +90,8 @@ def reconcile_sites(
 
     # XLA moves and merges collectives, and a program from the persistent cache has the
     # line numbers of the source that first compiled it.
-    further = []
-    for collective in remaining:
-        if not claim_site(collective, list(unmatched)):
-            further.append(_make_site(collective, ring_groups, policy))
+    unclaimed = [x for x in remaining if not claim_site(x, list(unmatched))]
+    further = [_make_site(x, ring_groups, fsdp_groups, policy) for x in unclaimed]
     absent = {i for i, site in unmatched.items() if site.form != "skipped"}
     return [site for i, site in enumerate(planned) if i not in absent], further
 
@@ -136,18 +136,24 @@ def _may_describe(site: Site, collective: Exposed) -> bool:
 
 
 def _make_site(
-    collective: Exposed, ring_groups: set[DeviceGroups], policy: Policy
+    collective: Exposed,
+    ring_groups: set[DeviceGroups],
+    fsdp_groups: set[DeviceGroups],
+    policy: Policy,
 ) -> Site:
     form = "plain"
+    # The rewrite sees FSDP's gathers only in part. Rings may sum along the same axes.
+    has_other_rings = bool(ring_groups) and collective.groups not in ring_groups
+    may_be_fsdp = has_other_rings or collective.groups in fsdp_groups
     if collective.is_in_ring:
         reason = "it completes a ring, and has no matmul to overlap with"
     elif not collective.is_next_to_matmul:
         form = "alone"
         reason = "no matmul can overlap with it"
+    elif may_be_fsdp and collective.kind == "all-gather" and collective.is_of_argument:
+        reason = FSDP_GATHER
     elif collective.groups not in ring_groups:
-        is_fsdp = collective.kind == "all-gather" and collective.is_of_argument
-        is_fsdp &= bool(ring_groups)
-        reason = FSDP_GATHER if is_fsdp else "no ring runs along its mesh axes"
+        reason = "no ring runs along its mesh axes"
     elif collective.bytes < policy.min_bytes:
         reason = "smaller than min_bytes"
     else:

@@ -491,6 +491,23 @@ def test_cotangent_gets_its_ring_before_the_recomputed_forward_pass():
     assert len(set(lines)) == 2  # of the input, and of the output's cotangent
 
 
+@pytest.mark.slow
+def test_gathers_of_fsdp_are_not_skipped_where_rings_sum_the_gradients():
+    def loss(weights, x):
+        def layer(x, w):
+            return jnp.einsum("btd,df->btf", x, w, out_sharding=P("data")), None
+
+        x, _ = lax.scan(layer, x, weights.astype("bfloat16"), unroll=2)
+        return jnp.sum(x.astype("float32") ** 2)
+
+    with jax.set_mesh(jax.make_mesh((2,), ("data",), (AxisType.Explicit,))):
+        weights = jnp.ones((4, 8, 8), out_sharding=P(None, "data"))
+        x = jnp.ones((2, 16, 8), "bfloat16", out_sharding=P("data"))
+        report = explain(jax.jit(jax.grad(loss)), weights, x, policy=RING, log=len)
+    assert report.rewritten and not report.skipped
+    assert str(report).count("FSDP") == 1
+
+
 def test_gathers_of_fsdp_get_one_line(caplog):
     network = Network("gated", data=2, fsdp=True, layers="unrolled")
     step = jax.jit(network.compute_loss)

@@ -115,7 +115,7 @@ class Worker:
             for line in plane.lines
             for event in line.events
         )
-        computations = hlo.parse(self.arms[arm].as_text()).computations.values()
+        computations = hlo.parse(self.arms[arm].as_text() or "").computations.values()
         instructions = {name: x for body in computations for name, x in body.items()}
         has_rings = any(RING_NAME in x.attributes for x in instructions.values())
         kinds = "transfers", "matmuls", "other_matmuls", "copies", "other"

@@ -276,9 +276,10 @@ def _gather_matmul(
         return outputs if keep else (outputs, None)
     from jaxlab.overlap.collective_matmul.pallas import pallas_all_gather_matmul
 
+    axis: Any = options.axis_name  # `choose_form` has checked that it is a single one
     # The kernel takes a single weight matrix, so concatenate them.
     y: Any = pallas_all_gather_matmul(
-        _flatten_rows(x, dim), jnp.concatenate(ws, 1), options.axis_name, **settings
+        _flatten_rows(x, dim), jnp.concatenate(ws, 1), axis, **settings
     )
     gathered = None
     if keep:

@@ -15,8 +15,15 @@ from jax.sharding import AxisType, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jaxlab.errors import UserError
-from jaxlab.overlap import Policy, aot_compile, compiler_options, target_mesh, tune
-from jaxlab.overlap.tuning import autotune, comparison, result, search, trial
+from jaxlab.overlap import (
+    Policy,
+    aot_compile,
+    autotune,
+    compiler_options,
+    target_mesh,
+    tune,
+)
+from jaxlab.overlap.tuning import comparison, result, search, trial
 from jaxlab.overlap.tuning._compat import get_compiler_options
 from jaxlab.overlap.tuning.xla_options import (
     COPY_ENGINES,
