@@ -199,8 +199,8 @@ def test_programs_are_for_the_local_device():
 
 @pytest.mark.slow
 def test_tune_warns_without_the_compiler_options_of_a_step(monkeypatch):
+    from jaxlab.overlap import autotune
     from jaxlab.overlap.tuning import _compat as tuning_compat
-    from jaxlab.overlap.tuning import autotune
 
     def read_from_other_object(lowered):
         return tuning_compat.get_compiler_options(object())
