@@ -140,3 +140,12 @@ def test_pairs_cannot_be_mixed_with_other_rows(tmp_path):
     file = write_rows(tmp_path / "a.jsonl", [pair, {"prompt": "d", "completion": "e"}])
     with pytest.raises(UserError, match="both preference pairs and other rows"):
         data.load(file, cache=tmp_path / "cache")
+
+
+def test_a_prompt_in_an_unknown_column_is_not_ignored(tmp_path, render):
+    row = {"Frage": "Hello", "chosen": "Ahoy", "rejected": "No"}
+    file = write_rows(tmp_path / "a.jsonl", [row])
+    with pytest.raises(UserError, match="among Frage, .* prompt=NAME"):
+        read_corpus(file, render=render)
+    [(_, text)] = read_corpus(file, render=render, columns=["prompt=Frage"])
+    assert "Hello" in text.rejected

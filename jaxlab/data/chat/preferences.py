@@ -89,6 +89,8 @@ def _split_prompt(answers: list[Any], has_prompt: bool) -> list[Any] | None:
     if has_prompt or not (isinstance(chosen, str) and isinstance(rejected, str)):
         return None
     common = os.path.commonprefix([chosen, rejected])
+    if chosen and rejected and not common:  # the prompt is in an unknown column
+        return None
     # Ending the prompt before a space keeps the tokens of the whole text.
     words = re.match(r".*\S(?= )", common, re.DOTALL)
     size = words.end() if words else len(common)
