@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, cast, runtime_checkabl
 
 from jaxlab.errors import ConfigError, suggest_name
 from jaxlab.system import releases
+from jaxlab.system.auto import AutoFields
 
 if TYPE_CHECKING:
     import numpy as np
@@ -66,7 +67,7 @@ class SupportsReplicas(Protocol):
 
 
 @dataclass(frozen=True)
-class AdamW:
+class AdamW(AutoFields):
     """AdamW with gradient clipping, and a learning rate that warms up and decays."""
 
     lr: float = 1e-3
@@ -296,7 +297,7 @@ OuterOptimizer = NoLoCo | Gossip
 
 
 @dataclass(frozen=True)
-class Optax:
+class Optax(AutoFields):
     """Any optax optimizer, with gradient clipping and a learning rate schedule."""
 
     name: str = "adamw"

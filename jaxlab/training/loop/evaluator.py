@@ -95,12 +95,12 @@ def _compute_scores(
             replicas = state.params if state.ema is None else state.ema
             each = program.evaluate_each(replicas, batch, state.frozen)
             replica_sums.append(jax.block_until_ready(each))
-    nll, count, *pair_sums = np.sum(jax.device_get(sums), axis=0, dtype=np.float64)
+    _, count, *pair_sums = np.sum(jax.device_get(sums), axis=0, dtype=np.float64)
     if not count:
         raise UserError(
             "its batches have no token in the loss; raise --evaluate.batches"
         )
-    scores = {"eval/loss": float(nll / count)}
+    scores = {"eval/loss": mean_loss(sums)[0]}
     for tag, total in zip(("eval/accuracy", "eval/margin"), pair_sums, strict=False):
         scores[tag] = float(total / count)
     if replica_sums:
