@@ -117,7 +117,7 @@ class AgentEvaluation:
 
 @dataclasses.dataclass(frozen=True)
 class _AnyEvaluation(Evaluation, AgentEvaluation):
-    """The options of both kinds, by which the folder is told from their values."""
+    """The options of both kinds, so that no option's value is parsed as the folder."""
 
     folder: tyro.conf.Positional[str] = ""  # pyright: ignore[reportIncompatibleVariableOverride]
 

@@ -93,7 +93,7 @@ class Explanation(NamedTuple):
     """The reason that the function could not be compiled, or empty. If there is one,
     the sites lack the collectives that XLA inserts unexpectedly."""
     excess: str = ""
-    """What each device sends or holds beyond XLA's own program, or empty."""
+    """A description of a device's traffic or memory beyond XLA's program, or empty."""
 
     @property
     def rewritten(self) -> tuple[Site, ...]:

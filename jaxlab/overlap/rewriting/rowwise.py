@@ -47,7 +47,7 @@ Shape = Sequence[int]
 
 
 class Rows(NamedTuple):
-    """Where an array has its rows."""
+    """The dimension of an array that holds its rows."""
 
     dim: int
     """As in `RowDims`."""

@@ -13,7 +13,7 @@ _SUFFIX = ".choice"
 
 
 class Choice(NamedTuple):
-    """How a step runs fastest."""
+    """The fastest measured policy and XLA options of a step."""
 
     policy: Policy
     options: dict[str, Any]

@@ -49,7 +49,7 @@ def lacks_demonstrations(run: RLRun, store: Store) -> bool:
 
 
 def import_recordings(run: RLRun, store: Store) -> None:
-    """Makes the store's recordings those of the folder, and logs what is left out.
+    """Makes the store's recordings those of the folder, and logs the omitted ones.
 
     Raises:
         UserError: a run without weights yet names a folder that does not exist.
