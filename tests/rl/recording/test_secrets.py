@@ -54,7 +54,10 @@ def test_episode_holds_no_password_cookie_or_token(app):
     assert [x.hint for x in elements[-3:]] == ["exit action leave", "cart", "app"]
 
 
-def test_stored_policy_sees_the_pages_that_it_was_trained_on(app, monkeypatch):
-    monkeypatch.setattr(app.env, "page_version", 4)
-    first = play(app)[0]
-    assert [secret for secret in SECRETS if secret not in first] == []
+@pytest.mark.parametrize("version", [1, 2, 3, 4])
+def test_stored_runs_episode_holds_no_secret_either(app, monkeypatch, version):
+    monkeypatch.setattr(app.env, "page_version", version)
+    texts = play(app)
+    assert [secret for secret in SECRETS if secret in "".join(texts)] == []
+    values = {x.name: x.value for x in decode_page(texts[-1]).elements}
+    assert (values["Old"], values["New"]) == ("********", "pw1")

@@ -132,12 +132,11 @@ const valueOf = (e) => {
 const PASSWORD_MASK = '********';
 const passwordFields = new WeakSet(); // a button may later turn one into a text field
 const typedTexts = new Set();
-// Listings are stored, so from version 5 on they mask a password. One that the agent has
-// typed is a part of its instruction, and shows it that the field is done.
-const listedValueOf = (e) => {
+// Listings are stored, so they mask a password. One that the agent has typed
+// is a part of its instruction, and shows it that the field is done.
+const listedValueOf = (e, value = valueOf(e)) => {
   if (e.type === 'password' || /password/i.test(e.getAttribute('autocomplete') ?? '')) passwordFields.add(e);
-  const value = valueOf(e);
-  const isSecret = settings.version >= 5 && passwordFields.has(e) && value && !typedTexts.has(value);
+  const isSecret = passwordFields.has(e) && value && !typedTexts.has(value);
   return isSecret ? PASSWORD_MASK : value;
 };
 const stateOf = (e) => {
@@ -156,10 +155,10 @@ const stateOf = (e) => {
 const MAX_ICON_PARTS = 6;
 const ICON_ATTRIBUTES = ['data-icon', 'data-testid', 'data-test', 'data-action', 'icon', 'name', 'title',
   'aria-label', 'data-tooltip', 'data-original-title', 'data-bs-original-title', 'data-bs-title'];
-// An address may hold a password, a token or a session's cookie. From version 5 on, only
-// its path is read, and a parameter that names an action.
-const dropCredentials = (url) => (settings.version < 5 ? url : url?.replace(/\/\/[^/]*@/, '//')
-  .replace(/[?&;#][^?&;#=]*=[^&;#]*/g, (parameter) => (/^.(action|do|op|cmd|mode)=/.test(parameter) ? parameter : '')));
+// An address may hold a password, a token or a session's cookie. Only its path is read,
+// and a parameter that names an action.
+const dropCredentials = (url) => url?.replace(/\/\/[^/]*@/, '//')
+  .replace(/[?&;#][^?&;#=]*=[^&;#]*/g, (parameter) => (/^.(action|do|op|cmd|mode)=/.test(parameter) ? parameter : ''));
 const describeIcon = (e) => {
   const parts = [e];
   for (let i = 0; i < parts.length && parts.length < MAX_ICON_PARTS; i++)

@@ -1,7 +1,7 @@
 // Lists a page's controls as jaxlab 0.4.0 did, for `envs.page_version` 1.
 //
-// Stored policies depend on every name, context and text here, so nothing may change.
-// That is why it shadows today's functions. Actions are performed as on any other page.
+// Stored policies depend on every name, context and text here, so it shadows today's
+// functions. Passwords are masked, and actions are performed, as on any other page.
 
 const observeVersion1 = (() => {
   const CONTROLS = 'a[href], button, input, select, textarea, summary, ' +
@@ -127,7 +127,7 @@ const observeVersion1 = (() => {
       const name = nameOf(e), at = box.map((v, i) => Math.round(1e3 * v / (i % 2 ? height : width)) / 1e3);
       if (key) return [id, 'key', 'Enter', [], '', [], name, '', at];
       const options = optionsOf(e).map((o) => clean(o.label));
-      return [id, roleOf(e), name, stateOf(e), clean(valueOf(e)), options, contextOf(e, name), clean(hintOf(e)), at];
+      return [id, roleOf(e), name, stateOf(e), clean(listedValueOf(e, valueOf(e))), options, contextOf(e, name), clean(hintOf(e)), at];
     });
     return JSON.stringify({
       elements,
