@@ -96,11 +96,11 @@ def train(flags: str, holdout: bool) -> dict[str, float]:
 
 
 def score(out: str, holdout: bool) -> float:
-    """Returns a run's loss on the first half of the held-out text, or the second."""
+    """Returns a run's loss on one half of the held-out text, or on the other."""
     trained = training.load_trained(out)
     run = trained.run
     tokens = training.load_tokens(run.data, run.data.corpus)
-    half = select_held_out(tokens, 0.5, holdout).eval
+    half = select_held_out(tokens, 0.5, run.data.release, holdout).eval
     model = build_model(trained.model, trained.tokenizer.vocab_size)
     evaluate = jax.jit(partial(eval_step, apply=VariablesApply(model)))
     batches = data.eval_batches(half, length=run.seq_len, batch=run.batch_size)

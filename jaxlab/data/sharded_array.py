@@ -68,16 +68,15 @@ class ShardedArray:
         values = self.read(offsets[runs], np.diff(runs, append=len(offsets)))
         return values[inverse.reshape(index.shape)]
 
-    def split(self, index: int) -> tuple[ShardedArray, ShardedArray]:
-        """Returns the elements before `index` and the rest, without reading them."""
-        head = []
-        tail = []
-        for shard, start in zip(self.shards, self._bounds.tolist(), strict=False):
-            size = min(max(index - start, 0), shard.size)
-            offset = shard.offset + size * np.dtype(shard.dtype).itemsize
-            head.append(shard._replace(size=size))
-            tail.append(shard._replace(offset=offset, size=shard.size - size))
-        return ShardedArray(head, self.vocab), ShardedArray(tail, self.vocab)
+    def select(self, ranges: Iterable[tuple[int, int]]) -> ShardedArray:
+        """Returns the (start, stop) ranges end to end, without reading them."""
+        parts = []
+        for bounds in ranges:
+            for shard, first in zip(self.shards, self._bounds.tolist(), strict=False):
+                start, stop = (min(max(x - first, 0), shard.size) for x in bounds)
+                offset = shard.offset + start * np.dtype(shard.dtype).itemsize
+                parts.append(shard._replace(offset=offset, size=stop - start))
+        return ShardedArray(parts, self.vocab)
 
     def read(self, starts: np.ndarray, sizes: np.ndarray) -> np.ndarray:
         """Returns the given ranges end to end, with one batch of requests per file."""

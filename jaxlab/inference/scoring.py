@@ -85,7 +85,7 @@ def rescore_run(
     tokens = load_tokens(options, options.corpus)
     check_scorable(tokens)
     fraction = run["evaluate"].get("holdout_fraction", 0.0)
-    tokens = select_held_out(tokens, fraction, holdout)
+    tokens = select_held_out(tokens, fraction, options.release, holdout)
     limit = _count_sequences(folder, run) or None
     is_isolated = options.isolate_documents or tokens.flags("eval") is not None
     batches = data.eval_batches(

@@ -219,7 +219,7 @@ def test_sharded_arrays_index_like_numpy():
         )
         for index in window, np.array(indices, int):
             np.testing.assert_array_equal(array[index], IDS[index], strict=True)
-        head, tail = array.split(middle)
+        head, tail = array.select([(0, middle)]), array.select([(middle, 600)])
         assert len(head) == middle and [*head, *tail] == IDS.tolist()
 
     check()

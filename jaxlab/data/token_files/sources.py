@@ -347,7 +347,8 @@ def _open_shards(
     by_files = bool(eval_files or validation)
     if not by_files:
         size = max(round(len(train) * options.eval_fraction), 2)
-        train, held_out = train.split(len(train) - size)
+        held_out = train.select([(len(train) - size, len(train))])
+        train = train.select([(0, len(train) - size)])
     notes = _list_unused(options, ("text_field", "encoding", "columns"), {})
     used = {*train_files, *eval_files}
     manifest = manifest.skip(lambda x: "" if x.path.resolve() in used else OTHER_SPLIT)

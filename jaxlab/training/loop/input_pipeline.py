@@ -36,7 +36,8 @@ def open_input_pipelines(
     rows = run.batch_size // run.grad_accum_steps
     local = local_rows(program.mesh, rows)
     training = _index_training(program, tokens, offset, local)
-    validation = select_held_out(tokens, run.evaluate.holdout_fraction)
+    fraction = run.evaluate.holdout_fraction
+    validation = select_held_out(tokens, fraction, run.data.release)
     read_held_out = open_held_out(program, tokens, validation, reference)
     if reference is not None:
         # Wherever they begin, the steps of two epochs have every pair.
