@@ -141,11 +141,14 @@ class MLP(nn.Module):
         linear = partial(Linear, by_hand=self.by_hand, bias="mlp" in c.biases)
         x_btd = gather_sequence(x_btd, self.by_hand)
         hidden = partial(linear, c.mlp, ("embed", "mlp"))
+        # Otherwise a scan stores each intermediate of the activation for the gradient.
+        recompute = partial(jax.checkpoint, prevent_cse=False)
         if c.activation in GATED_ACTIVATIONS:
-            h_btf = GATED_ACTIVATIONS[c.activation](hidden(name="gate")(x_btd))
-            h_btf *= hidden(name="up")(x_btd)
+            activation = GATED_ACTIVATIONS[c.activation]
+            gated = recompute(lambda gate, up: activation(gate) * up)
+            h_btf = gated(hidden(name="gate")(x_btd), hidden(name="up")(x_btd))
         else:
-            h_btf = nn.gelu(hidden(name="up")(x_btd))
+            h_btf = recompute(nn.gelu)(hidden(name="up")(x_btd))
         h_btf = constrain(h_btf, "batch", None, "mlp")
         # The initial variance shrinks with the depth, as for the output of attention.
         down = linear(c.width, ("mlp", "embed"), 1 / (2 * c.layers), name="down")

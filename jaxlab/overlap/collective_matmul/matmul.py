@@ -96,8 +96,8 @@ def all_gather_matmul(
         ws = cast_varying(ws, axis_name)
         outputs: Any = gather_ring(ring, return_gathered, save_gathered, x, ws)
         y, gathered = outputs
-    if epilogue is not None:
-        y = epilogue(*y)
+    if epilogue is not None:  # its intermediates are recomputed, and not saved
+        y = jax.checkpoint(epilogue, prevent_cse=False)(*y)
     elif not isinstance(w, Sequence):
         (y,) = y
     return (y, gathered) if return_gathered else y

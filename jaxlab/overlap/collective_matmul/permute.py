@@ -54,6 +54,9 @@ class Ring(NamedTuple):
     accum_dtype: DTypeLike | None
     groups: Groups | None = None
     """Groups of devices that form separate rings; None: one ring."""
+    transposes: bool = False
+    """Whether `dot` transposes its weights. A transpose before the ring would be
+    stored in memory, since nothing fuses across a barrier."""
 
     @property
     def num_directions(self) -> int:
@@ -96,6 +99,7 @@ class Ring(NamedTuple):
 
     def dot(self, x: jax.Array, w: jax.Array) -> jax.Array:
         """Computes [..., k] @ [k, n]."""
+        w = w.T if self.transposes else w
         return jnp.matmul(
             x, w, precision=self.precision, preferred_element_type=self.accum_dtype
         )

@@ -54,10 +54,6 @@ def _multiply_scatter(ring: Ring, xs, ws, addend=None, side_gather=(None, None, 
     return permute.circulate_sums(ring, compute, ws, side_gather)
 
 
-def _transposed(ws):
-    return tuple(w.T for w in ws)
-
-
 def _cast_like(arrays, references):
     return tuple(a.astype(m.dtype) for a, m in zip(arrays, references, strict=True))
 
@@ -218,6 +214,7 @@ def _gather_ring_forward(ring: Ring, keep, save, x, ws):
 
 def _gather_ring_backward(ring: Ring, keep, save, saved, cotangents):
     """Computes dx by a reduce-scatter ring, regathering x alongside unless saved."""
+    ring = ring._replace(transposes=True)
     x, gathered, ws, marks = saved
     dys, dgathered = cotangents
     dys = tuple(map(_instantiate, dys))
@@ -225,18 +222,18 @@ def _gather_ring_backward(ring: Ring, keep, save, saved, cotangents):
     addend = dgathered if keep and not isinstance(dgathered, SymbolicZero) else None
     trained_dys = _select_trained(dys, marks)
     if not trained_dys:
-        dx, dws = _multiply_scatter(ring, dys, _transposed(ws), addend)
+        dx, dws = _multiply_scatter(ring, dys, ws, addend)
     elif save and concurrency.has_blocking_transfers() and ring.size <= MAX_UNROLLED:
         add_part = functools.partial(_add_grad_part, ring, gathered, trained_dys)
         side_work = None, add_part, None
-        dx, dws = _multiply_scatter(ring, dys, _transposed(ws), addend, side_work)
+        dx, dws = _multiply_scatter(ring, dys, ws, addend, side_work)
     elif save:
-        dx, _ = _multiply_scatter(ring, dys, _transposed(ws), addend)
+        dx, _ = _multiply_scatter(ring, dys, ws, addend)
         dws = [ring.weight_grad(gathered, dy) for dy in trained_dys]
     else:
         weight_grads = _WeightGrads(ring, trained_dys, x, True)
         side_gather = (x, weight_grads.visit, weight_grads.start())
-        dx, sums = _multiply_scatter(ring, dys, _transposed(ws), addend, side_gather)
+        dx, sums = _multiply_scatter(ring, dys, ws, addend, side_gather)
         dws = weight_grads.finish(sums)
     return dx.astype(x.dtype), _insert_frozen(dws, ws, marks)
 
@@ -260,6 +257,7 @@ def _scatter_ring_forward(ring: Ring, xs, ws):
 
 def _scatter_ring_backward(ring: Ring, saved, dy):
     """Circulates dy, which yields both dx and dw."""
+    ring = ring._replace(transposes=True)
     xs, ws, marks = saved
     dy = _instantiate(dy)
     weight_grads = _WeightGrads(ring, _select_trained(xs, marks), dy, False)
@@ -272,7 +270,7 @@ def _scatter_ring_backward(ring: Ring, saved, dy):
 
     dxs = [ring.empty(dy, ring.size, x.shape[-1], x.dtype) for x in xs]
     start = (dxs, weight_grads.start())
-    dxs, acc = _gather_multiply(ring, dy, _transposed(ws), visit, start)
+    dxs, acc = _gather_multiply(ring, dy, ws, visit, start)
     return tuple(dxs), _insert_frozen(weight_grads.finish(acc), ws, marks)
 
 
