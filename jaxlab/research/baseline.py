@@ -29,12 +29,11 @@ from jaxlab.research.storage.journal import open_journal
 from jaxlab.research.storage.workspace import REPOSITORY, Workspace, open_workspace
 from jaxlab.research.stored_plan import StoredPlan
 from jaxlab.research.tool import Context
-from jaxlab.research.types import ToolError
+from jaxlab.research.types import Json, ToolError
 from jaxlab.system import logs, package
 from jaxlab.system.files import normalize_path
 
 logger = logs.get_logger(__name__)
-Json = dict[str, Any]
 _STUDY_OPTIONS = "alpha", "parallel", "author", "pass_env", "run_gpus"
 _REPLACED = "plans", "runs", "failed", "trees", REPOSITORY, patches.SNAPSHOT
 

@@ -17,14 +17,13 @@ from jaxlab.research.experimentation.fingerprint import CHECKOUT
 from jaxlab.research.patching import outputs
 from jaxlab.research.patching.patches import WRITTEN
 from jaxlab.research.statistics import alpha_spending, history
-from jaxlab.research.storage.journal import Event, read_journal
+from jaxlab.research.storage.journal import Event
 from jaxlab.research.storage.workspace import SNAPSHOTS, Workspace
 from jaxlab.research.stored_plan import Plans
-from jaxlab.research.types import ToolError
+from jaxlab.research.types import Json, ToolError
 from jaxlab.system import logs
 
 logger = logs.get_logger(__name__)
-Json = dict[str, Any]
 FOLDER = "past"
 """Holds the files of the first earlier study in `1/`, and so on."""
 _READABLE = (f"{WRITTEN}/", "paper/paper.json", "paper/paper.pdf", "reviews/")
@@ -38,7 +37,7 @@ def summarize_studies(folders: Sequence[str | Path]) -> list[Json]:
 
 def _extend_summary(summary: Json) -> Json:
     source = Workspace(Path(summary["study"]))
-    events = read_journal(source.root / "journal.jsonl")
+    events = source.read_events()
     plans = history.load_plans(source)
     return summary | {
         "verdicts": _format_verdicts(source, events, plans),
@@ -146,7 +145,7 @@ def inherit(workspace: Workspace, options: Mapping[str, Any]) -> Json:
 def inherit_recorded(workspace: Workspace, options: Mapping[str, Any]) -> Json:
     """Copies into a replay the files that the recorded study took from `--past`."""
     source = Workspace(Path(options["recorded"]))
-    recorded = read_journal(source.root / "journal.jsonl")[0].data["options"]
+    recorded = source.read_events()[0].data["options"]
     inherited = {name: recorded.get(name, []) for name in ("past", "taken_over")}
     for run in inherited["taken_over"]:
         memory.copy_run(source, workspace, run["id"])

@@ -46,7 +46,7 @@ from jaxlab.research.storage.state import find_denials
 from jaxlab.research.storage.workspace import REPOSITORY, SNAPSHOTS
 from jaxlab.research.stored_plan import StoredPlan
 from jaxlab.research.tool import Context, tool
-from jaxlab.research.types import Arm, Comparison, Plan, ToolError
+from jaxlab.research.types import Arm, Comparison, Json, Plan, ToolError
 from jaxlab.system import logs
 from jaxlab.system.files import exists
 
@@ -60,7 +60,6 @@ _LOW_ALPHA = 0.001
 _DEFAULT_HOLDOUT_FRACTION = 0.5
 """The part of a language model's evaluation data that is kept for `confirm`."""
 WAITING = {"waiting": "a user's message is pending; then repeat this call"}
-Json = dict[str, Any]
 Accept = Callable[[StoredPlan], bool]
 """Receives a pilot plan after its runs, and returns whether to record it as a try."""
 

@@ -10,7 +10,6 @@ from typing import Any, Literal
 
 from jaxlab.research import pdf
 from jaxlab.research.statistics.attempts import fold_attempts
-from jaxlab.research.storage.journal import Event, read_journal
 from jaxlab.research.storage.state import fold_events
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.tool import Context, Result, tool
@@ -19,7 +18,6 @@ from jaxlab.system.files import require_local
 from jaxlab.system.package import shipped_configs
 
 MAX_READ_CHARS = 16_000
-NOTES_PATH = "notes/past_findings.md"
 RUN_FILES = (
     *("spec.json", "run.json", "config.json", "versions.json", "metrics.jsonl"),
     *("stdout.log", "row_scores.json", "outputs.json", "curves.json"),
@@ -96,7 +94,6 @@ def note(
     existing_ids = [e.data["id"] for e in context.events() if e.kind == "note"]
     if id not in existing_ids:
         context.record("note", id=id, type=type, text=text[:2000], refs=refs)
-        context.workspace.write_text(NOTES_PATH, format_notes(context.events()))
     return {"id": id}
 
 
@@ -118,24 +115,6 @@ def past_findings(context: Context, about: str = "") -> list[dict[str, Any]]:
 TOOLS = (list_files, read, write, note, past_findings)
 
 
-def format_notes(events: Sequence[Event]) -> str:
-    """Renders the notes in a journal as Markdown."""
-    titles = {
-        "finding": "Findings",
-        "negative": "Negative results",
-        "question": "Open questions",
-    }
-    lines = ["# What this study keeps", ""]
-    for type, title in titles.items():
-        notes = [e.data for e in events if e.kind == "note" and e.data["type"] == type]
-        lines += [f"## {title}", ""] if notes else []
-        for entry in notes:
-            sources = f" ({', '.join(entry['refs'])})" if entry["refs"] else ""
-            lines.append(f"- {entry['text']}{sources}")
-        lines += [""] if notes else []
-    return "\n".join(lines)
-
-
 def summarize_study(root: str | Path) -> dict[str, Any]:
     """Returns an earlier study's question, exit code, notes, tries and finished runs.
 
@@ -144,9 +123,9 @@ def summarize_study(root: str | Path) -> dict[str, Any]:
     `root` is not a study or its journal was edited.
     """
     folder = require_local(root, "--past").resolve()
-    events = read_journal(folder / "journal.jsonl")
-    study = fold_events(events)
     workspace = Workspace(folder)
+    events = workspace.read_events()
+    study = fold_events(events)
     origin = {"study": str(folder)}
 
     own_runs = [run for run, status in study.runs.items() if status == "done"]

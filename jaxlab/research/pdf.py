@@ -1,11 +1,11 @@
-"""Traces each number in a PDF to its source by its position on the page.
+"""Reads a PDF's text, and finds each fact in it by its position on the page.
 
 Typst reports where each fact starts and ends, and pdfium where each character is.
-Comparing values is not enough: a short invented number often equals some fact.
+Searching for its value is not enough: a short number often occurs elsewhere too.
 """
 
 from collections.abc import Iterator, Sequence
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -27,22 +27,11 @@ class Span(NamedTuple):
     """A range of text with a known source."""
 
     kind: str
-    """"fact", or a structural kind: cite, label, reference, page, bibliography."""
+    """Always "fact", except in the papers of earlier releases."""
     id: str
     start: tuple[int, float, float]
     """The position (page, y, x)."""
     end: tuple[int, float, float]
-
-
-class Number(NamedTuple):
-    """A number in a PDF's text and its source; `kind` is "" if it has none."""
-
-    page: int
-    y: float
-    x: float
-    text: str
-    kind: str
-    id: str
 
 
 def read_chars(pdf: bytes) -> list[Char]:
@@ -94,21 +83,6 @@ def extract_text(pdf: bytes) -> str:
     return "\n\n".join(pages)
 
 
-def page_fill(pdf: bytes) -> list[float]:
-    """Returns the fraction of each page's height above the footer that is used."""
-    import pypdfium2
-
-    fractions = []
-    scale = cast(Any, 0.25)  # pypdfium2 annotates this float as int
-    for page in pypdfium2.PdfDocument(pdf):
-        grey = page.render(scale=scale, grayscale=True).to_numpy()
-        above = int(0.915 * len(grey))
-        marked = np.flatnonzero(grey[:above].reshape(above, -1).min(axis=1) < 200)
-        used = float(marked[-1] + 1) if len(marked) else 0.0
-        fractions.append(round(used / above, 2))
-    return fractions
-
-
 def parse_spans(queried: Sequence[Any]) -> list[Span]:
     """Parses Typst's query results, each [[kind, id, "start" | "end"], position]."""
     closed = []
@@ -143,39 +117,6 @@ def span_texts(spans: Sequence[Span], chars: Sequence[Char]) -> list[str]:
     """Returns each span's rendered text, without whitespace."""
     groups = span_indices(spans, chars)
     return ["".join(chars[i].text for i in indices) for indices in groups]
-
-
-def trace_numbers(chars: Sequence[Char], spans: Sequence[Span]) -> list[Number]:
-    """Returns every number in the text with the span that contains it.
-
-    If spans overlap, the first wins; the bibliography span has the lowest priority.
-    """
-    order = sorted(spans, key=lambda s: s.kind == "bibliography")[::-1]
-    sources: dict[int, Span] = {}
-    for span, indices in zip(order, span_indices(order, chars), strict=True):
-        sources |= dict.fromkeys(indices.tolist(), span)
-
-    traced: list[Number] = []
-    last: tuple[Char, Span | None] | None = None
-    for i, char in enumerate(chars):
-        if not (char.text.isnumeric() or (last and char.text in ".,")):
-            last = None
-            continue
-        span = sources.get(i)
-        if last and last[1] is span and _adjacent(last[0], char):
-            traced[-1] = traced[-1]._replace(text=traced[-1].text + char.text)
-        elif char.text.isnumeric():
-            kind, name = (span.kind, span.id) if span else ("", "")
-            traced.append(Number(char.page, char.y, char.x, char.text, kind, name))
-        else:
-            last = None
-            continue
-        last = char, span
-    return [n._replace(text=n.text.rstrip(".,")) for n in traced]
-
-
-def _adjacent(a: Char, b: Char) -> bool:
-    return a.page == b.page and abs(a.y - b.y) < TOLERANCE and 0 <= b.x - a.x < 12
 
 
 def first_difference(a: Sequence[Char], b: Sequence[Char]) -> str | None:

@@ -11,7 +11,7 @@ from typing import Any
 from jaxlab.config_json import from_stored_dict, to_stored_dict
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.redaction import redact_tree, restore_tree
-from jaxlab.research import config_names, continuation, study_format
+from jaxlab.research import continuation, study_format
 from jaxlab.research.experimentation import arms, dotenv_files, snapshots
 from jaxlab.research.ideation.cost_estimate import MIN_SEEDS
 from jaxlab.research.llm import agent_models
@@ -41,7 +41,7 @@ from jaxlab.system.package import shipped_configs
 logger = logs.get_logger(__name__)
 _SUCCESSOR = "-continued"
 """The suffix of the folder in which an earlier release's study continues."""
-_OWN_OPTIONS = study_format.OPTION, config_names.OPTION, "recorded", "reviewed"
+_OWN_OPTIONS = study_format.OPTION, "shipped_configs", "recorded", "reviewed"
 """The options that describe a study itself, and not what the user asked of it."""
 
 
@@ -100,7 +100,7 @@ def run(
     check_options(model)
     all_options = {
         study_format.OPTION: study_format.LATEST.version,
-        config_names.OPTION: list(shipped_configs()),
+        "shipped_configs": list(shipped_configs()),
         **(options or {}),
         "model": _recorded_model_name(model),
         "ask": redact_tree(to_jsonable(to_stored_dict(model))),
@@ -180,12 +180,12 @@ def resume(
         'budget'
     """
     ws = open_workspace(locate_successor(workspace))
-    study = fold_events(read_journal(ws.root / "journal.jsonl"))
+    study = fold_events(ws.read_events())
     options = study.options
     _require_agents(options, workspace)
     model = model or options_from_json(ModelOptions, read_model_options(options))
     settings = settings or options_from_json(Settings, options["settings"])
-    if study.format != study_format.LATEST:
+    if ws.format != study_format.LATEST:
         messages = interventions.unread_messages(ws)
         if study.finished and study.finished["code"] == 0 and not messages:
             return StudyOutcome(0, study.finished["status"], study.finished["why"])
@@ -245,7 +245,7 @@ def replay(
     """
     study = fold_events(read_journal(normalize_path(recorded) / "journal.jsonl"))
     _require_agents(study.options, recorded)
-    if not study.format.replays:
+    if not study_format.read_format(study.options).replays:
         raise UserError(
             f"{recorded} ran by an earlier release's rules; replay it with jaxlab "
             f"{study_format.REPLAYING_RELEASE}, or check it with `verify`"
@@ -304,7 +304,7 @@ def status(workspace: str | Path, lines: int = 12) -> dict[str, Any]:
         ('ended', 1)
     """
     ws = open_workspace(workspace)
-    events = read_journal(ws.root / "journal.jsonl")
+    events = ws.read_events()
     study = fold_events(events)
     is_running = is_locked(ws.root / "journal.jsonl")
     active = study.active()
@@ -494,19 +494,8 @@ def _drive(
             logger.warning(warning)
         if "recorded" not in options:
             snapshots.refresh(ws, journal.events)
-        agents = registry.agents
-        tools = registry.tools
-        log = logger.info
         driver = Driver(
-            ws,
-            journal,
-            agents,
-            tools,
-            backends["manager"],
-            gates,
-            settings,
-            log,
-            backends,
+            ws, journal, registry.agents, registry.tools, backends, gates, settings
         )
         return driver.drive(question, options)
 

@@ -17,35 +17,25 @@ REPLAYING_RELEASE = "0.9.0"
 
 
 @dataclasses.dataclass(frozen=True)
-class _Since:
-    """A capability that studies have from this version on."""
-
-    version: int
-
-    def __get__(self, study_format: StudyFormat | None, owner: type) -> bool:
-        return (study_format or LATEST).version >= self.version
-
-
-@dataclasses.dataclass(frozen=True)
 class StudyFormat:
     """A study's version, as named capabilities."""
 
     version: int
 
-    replays = _Since(4)
-    """Its calls act as today's do, apart from `tests_on_holdout`."""
-    tests_on_holdout = _Since(5)
-    """Every test of a program uses its holdout, and not only `confirm`'s."""
-    announces_interrupts = _Since(4)
-    """An agent's transcript has a notice of each interrupt."""
-    measures_budgets = _Since(3)
-    """Steps, tokens and epochs are read from what a run logs."""
-    rejects_single_points = _Since(2)
-    """A single point is not drawn as a curve."""
-    separates_configs = _Since(3)
-    """Arms of different configs are not plotted as one sweep."""
-    rejects_typed_citations = _Since(4)
-    """A citation that is not a stored entry's key fails the paper's check."""
+    @property
+    def replays(self) -> bool:
+        """Whether its calls act as today's do, apart from `tests_on_holdout`."""
+        return self.version >= 4
+
+    @property
+    def tests_on_holdout(self) -> bool:
+        """Whether every test of a program uses its holdout, not only `confirm`'s."""
+        return self.version >= 5
+
+    @property
+    def measures_budgets(self) -> bool:
+        """Whether steps, tokens and epochs are read from what a run logs."""
+        return self.version >= 3
 
 
 LATEST = StudyFormat(5)

@@ -7,7 +7,6 @@ earlier version, its *parent*.
 import re
 from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
-from typing import Any
 
 from jaxlab.research import improvement
 from jaxlab.research.experimentation import (
@@ -24,11 +23,10 @@ from jaxlab.research.statistics.attempts import fold_attempts, list_lineage
 from jaxlab.research.stored_plan import StoredPlan
 from jaxlab.research.tool import Context
 from jaxlab.research.try_edits import Edits, Undo
-from jaxlab.research.types import ToolError
+from jaxlab.research.types import Json, ToolError
 from jaxlab.system import logs
 
 logger = logs.get_logger(__name__)
-Json = dict[str, Any]
 
 
 def find_root(context: Context) -> Path:

@@ -10,7 +10,7 @@ The driver writes these journal events:
 | finish | code (the exit code), status, why |
 | agent_start | session, agent, task, refs, call (the one that delegated) |
 | agent_end | session, status, summary, refs |
-| request | session, turn, key (hash of the request), characters; reserved_usd |
+| request | session, turn, characters; reserved_usd |
 | | window, max_tokens, fallbacks |
 | reply | session, turn, message, usage |
 | model_error, interrupted | session, turn; of an error also attempt, text, billable |
@@ -50,9 +50,11 @@ from typing import Any, Literal
 
 from jaxlab.errors import UserError
 
+Json = dict[str, Any]
 
-class ToolError(Exception):
-    """A tool failure whose message is returned to the model as the result."""
+
+class ToolError(UserError):
+    """A failure whose message a tool returns to the model, and a verb to the user."""
 
 
 class Stopped(Exception):

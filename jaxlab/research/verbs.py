@@ -11,7 +11,7 @@ import json
 import os
 import re
 import shlex
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -114,11 +114,13 @@ def open(
                 "or choose a new workspace"
             )
         stored = arguments
-        _create_study(workspace, stored)
+        baseline.create_study(workspace, stored)
     elif not events:
         raise ConfigError(f"{workspace} holds no study yet; name a config to improve")
     elif stored and not has_baseline and "running" not in study.runs.values():
-        _create_study(workspace, stored)  # it failed, and the project may be fixed now
+        baseline.create_study(
+            workspace, stored
+        )  # it failed, and the project may be fixed now
     while True:
         with _open_context(workspace) as context:
             try:
@@ -130,7 +132,7 @@ def open(
             if result is not None:
                 return result | _describe_study(context)
             known_outputs = outputs.list_patterns(context.events())
-        _create_study(workspace, stored or arguments, known_outputs)
+        baseline.create_study(workspace, stored or arguments, known_outputs)
 
 
 def try_(
@@ -335,22 +337,14 @@ def compare(
     looks: list[int] = [*staged.LOOKS] if seeds is None else [seeds]
     options = {"parallel": parallel, "pass_env": pass_env}
     request = judge.Request(base, head, looks, require, options)
-    with _translate_errors():
-        improvement.check_test_seeds(looks[-1])
-        return judge.compare(request, config, workspace, CANCELLATION_CHECK.get())
+    improvement.check_test_seeds(looks[-1])
+    return judge.compare(request, config, workspace, CANCELLATION_CHECK.get())
 
 
 VERBS: dict[str, Callable[..., dict[str, Any]]]
 VERBS = {"open": open, "try": try_, "confirm": confirm, "retract": retract}
 VERBS |= {"apply": apply, "facts": facts, "paper": paper, "verify": verify}
 VERBS |= {"compare": compare}
-
-
-def _create_study(
-    folder: str | Path, arguments: dict[str, Any], known_outputs: Sequence[str] = ()
-) -> None:
-    with _translate_errors():
-        baseline.create_study(folder, arguments, known_outputs)
 
 
 def _describe_study(context: Context) -> dict[str, Any]:
@@ -405,20 +399,12 @@ def _find_secrets(
 ) -> tuple[str, ...]:
     """Returns the values to redact; one that is also a setting must stay unchanged."""
     public = json.dumps(settings, default=str) + workspace.read_text("journal.jsonl")
-    options = fold_events(read_journal(workspace.root / "journal.jsonl")[:1]).options
+    options = fold_events(workspace.read_events()[:1]).options
     secrets = [*find_secrets(os.environ)]
     secrets += dotenv_files.list_secrets(options.get("configs", ()))
     return tuple(
         s for s in secrets if s not in public and json.dumps(s)[1:-1] not in public
     )
-
-
-@contextlib.contextmanager
-def _translate_errors() -> Iterator[None]:
-    try:
-        yield
-    except ToolError as error:
-        raise UserError(str(error)) from None
 
 
 @contextlib.contextmanager
@@ -432,12 +418,12 @@ def _open_context(
         folder, secrets=_find_secrets(open_workspace(folder), settings)
     )
     path = workspace.root / "journal.jsonl"
-    with _translate_errors(), open_journal(path, redact=workspace.redact) as journal:
+    with open_journal(path, redact=workspace.redact) as journal:
         options = fold_events(journal.events).options
         if not arms.is_led_by_user(options) and not allow_agents:
             raise UserError(
                 f"{folder} was not created by `jaxlab research open`; continue it with "
-                "say and resume, or open a new study with it as --past"
+                "message and resume, or open a new study with it as --past"
             )
         hide_from_git(workspace.root)  # an earlier release did not
         arms.forget_dry_runs()

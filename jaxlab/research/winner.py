@@ -7,7 +7,6 @@ import re
 import shlex
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 
@@ -31,10 +30,9 @@ from jaxlab.research.statistics.attempts import Attempt, fold_attempts
 from jaxlab.research.stored_plan import StoredPlan
 from jaxlab.research.tool import Context
 from jaxlab.research.try_edits import Delivery, Edits
-from jaxlab.research.types import ToolError
+from jaxlab.research.types import Json, ToolError
 from jaxlab.system.files import write_text
 
-Json = dict[str, Any]
 SCRIPT_HEADER = "#!/bin/sh\n# Written by `jaxlab research apply`.\n"
 _UNIQUE_NAME = re.compile(r"\d{4}-\d\d-\d\d|\d{8}[-_T]\d{4}|[0-9a-f]{12}|tfevents")
 """Matches a path with a time or a random id, which no later run will write again."""

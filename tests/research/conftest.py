@@ -1,25 +1,39 @@
-"""Fixtures that several of the research tests share."""
+"""Fixtures that several of the research tests share.
 
-import shutil
+They import jaxlab only when they run, since `--check-types` must be set up before that.
+"""
+
+import importlib
 
 import pytest
 
-from jaxlab.research.writeup import build_pdf
-from tests.research.support import story
 from tests.research.support.projects import make_project
-from tests.research.support.shortcuts import plotting_bytecode, take_shortcuts
 
-__all__ = ["make_project", "plotting_bytecode", "take_shortcuts"]
+__all__ = ["make_project"]
 
 
-@pytest.fixture
-def with_tex(monkeypatch):
-    """Also compiles papers with pdflatex, if it is installed."""
-    monkeypatch.setattr(build_pdf, "shutil", shutil)
+@pytest.fixture(scope="module", autouse=True)
+def take_shortcuts():
+    from tests.research.support import shortcuts
+
+    with shortcuts.all_shortcuts():
+        yield
 
 
 @pytest.fixture
 def inline_runs():
     """Runs the fake trainer in the test's process."""
+    from tests.research.support import story
+
     with story.inline_runs():
         yield
+
+
+@pytest.fixture(scope="session")
+def plotting_bytecode():
+    """Imports what a script needs to plot, since the sandbox cannot store bytecode.
+
+    In a new environment, each script would otherwise compile all of it again.
+    """
+    for name in "pyplot", *(f"backends.backend_{x}" for x in ("agg", "pdf", "svg")):
+        importlib.import_module(f"matplotlib.{name}")

@@ -109,7 +109,7 @@ def test_a_paper_flags_a_jump_and_cannot_claim_it_once_retracted(study, monkeypa
     assert "the gain of try 1 is unusually large" in text
     paper = PAPER.format(f"{{claim:{claim}}}")
     assert verbs.paper(study, paper)["problems"] == []
-    assert "is flagged: loss went" in (study / "paper/main.tex").read_text()
+    assert "is flagged: loss went" in (study / "paper/main.typ").read_text()
 
     result = verbs.retract(study, 1, "It sees the *target* {fact:x}.")
     assert (result["withdrawn_plans"], result["alpha_left"]) == ([test["plan"]], 0.05)

@@ -10,7 +10,7 @@ import math
 from typing import Any
 
 from jaxlab.research.statistics import alpha_spending, analysis, history
-from jaxlab.research.storage.journal import Journal, read_journal
+from jaxlab.research.storage.journal import Journal
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.types import ToolError
 
@@ -49,8 +49,9 @@ class Account:
         # Up to 0.9, each comparison was a study that inherited what the last had left.
         for study in self._list_events("study")[-1:]:
             folder = self.journal.path.with_name("studies") / study["name"]
-            options = read_journal(folder / "journal.jsonl")[0].data["options"]
-            plans = history.load_plans(workspace := Workspace(folder))
+            workspace = Workspace(folder)
+            options = workspace.read_events()[0].data["options"]
+            plans = history.load_plans(workspace)
             left = alpha_spending.remaining_alpha(workspace, plans, options["alpha"])
         left -= math.fsum(test["spent"] for test in self._read_tests().values())
         return analysis.round_metric(max(left, 0.0)) or 0.0

@@ -28,12 +28,11 @@ from jaxlab.research.statistics import alpha_spending, analysis, hypothesis_test
 from jaxlab.research.storage.journal import Journal, hash_json, open_journal
 from jaxlab.research.storage.workspace import Workspace, hide_from_git
 from jaxlab.research.stored_plan import StoredPlan
-from jaxlab.research.types import ToolError
+from jaxlab.research.types import Json, ToolError
 from jaxlab.system import logs
 from jaxlab.system.files import normalize_path
 
 logger = logs.get_logger(__name__)
-Json = dict[str, Any]
 _METRIC = re.compile(rb"^metric *=", re.MULTILINE)
 _MARKER = "made-by-jaxlab-compare"
 """The file without which a folder is not deleted."""

@@ -4,7 +4,6 @@ import json
 import math
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 from jaxlab.research.comparison import merge, sides, summary
 from jaxlab.research.comparison.sides import Side
@@ -14,9 +13,7 @@ from jaxlab.research.statistics import analysis, history, jumps, staged
 from jaxlab.research.statistics.hypothesis_tests import Verdict
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import StoredPlan
-from jaxlab.research.types import ToolError
-
-Json = dict[str, Any]
+from jaxlab.research.types import Json, ToolError
 
 
 def describe_budget(looks: Sequence[int]) -> str:

@@ -6,7 +6,6 @@ import shutil
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any
 
 from jaxlab.research.comparison import builds
 from jaxlab.research.comparison.sides import Side
@@ -21,11 +20,10 @@ from jaxlab.research.experimentation.command_lines import split_command
 from jaxlab.research.patching import copies, untracked
 from jaxlab.research.statistics import analysis
 from jaxlab.research.storage.workspace import Workspace
-from jaxlab.research.types import ToolError
+from jaxlab.research.types import Json, ToolError
 from jaxlab.system import logs
 
 logger = logs.get_logger(__name__)
-Json = dict[str, Any]
 Run = tuple[Side, int]
 """A side and a seed."""
 _LOG_CHARACTERS = 4000

@@ -1,9 +1,9 @@
 """Formats the result of `compare` for a terminal, and for a pull request."""
 
 import re
-from typing import Any
 
-Json = dict[str, Any]
+from jaxlab.research.types import Json
+
 NO_DIFFERENCE = "no difference"
 """The verdict if both trees have identical results on the first seeds."""
 _MARKDOWN_SYNTAX = re.compile(r"[\\`*_\[\]<>|~&$@#]")

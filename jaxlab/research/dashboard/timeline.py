@@ -9,7 +9,7 @@ from typing import TypedDict
 from jaxlab.research import study
 from jaxlab.research.llm.context import reply_text
 from jaxlab.research.storage.journal import Event
-from jaxlab.research.storage.state import parse_calls
+from jaxlab.research.storage.state import parse_calls, read_result
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.types import ToolError
 
@@ -120,9 +120,7 @@ def _format_call(ws: Workspace, events: Sequence[Event], end: Event) -> str:
     """Returns a call's arguments and result; a rejected one has no `tool_start`."""
     replies = [event.data["message"] for event in events if event.kind == "reply"]
     arguments = {c.id: c.raw_args or c.args for r in replies for c in parse_calls(r)}
-    result = end.data["result"]
-    if isinstance(result, dict) and set(result) == {"blob", "head"}:
-        result = ws.read_json(f"blobs/{result['blob']}")
+    result = read_result(ws, end.data["result"])
     return _format_value(
         {"arguments": arguments.get(end.data["call"]), "result": result}
     )

@@ -4,19 +4,16 @@ import dataclasses
 import functools
 import json
 from collections.abc import Sequence
-from typing import Any
 
 from jaxlab.research.experimentation import preregistration
 from jaxlab.research.experimentation.program_inputs import read_hashes
 from jaxlab.research.review import old_scores
 from jaxlab.research.statistics import alpha_spending, analysis
 from jaxlab.research.statistics.attempts import Attempt, find_incumbent, fold_attempts
-from jaxlab.research.storage.journal import Event, read_journal
+from jaxlab.research.storage.journal import Event
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import StoredPlan
-from jaxlab.research.types import ToolError
-
-Json = dict[str, Any]
+from jaxlab.research.types import Json, ToolError
 
 
 def describe_loop(ws: Workspace, events: Sequence[Event]) -> Json | None:
@@ -31,7 +28,7 @@ def describe_loop(ws: Workspace, events: Sequence[Event]) -> Json | None:
 @functools.lru_cache(maxsize=8)
 def _describe_until(ws: Workspace, index: int, hash: str) -> Json:
     """Describes the loop at an event; cached, since a verdict may need resampling."""
-    events = read_journal(ws.root / "journal.jsonl")[: index + 1]
+    events = ws.read_events()[: index + 1]
     options = events[0].data["options"]
     attempts = fold_attempts(events)
     goal = [event.data for event in events if event.kind == "goal"][-1]

@@ -17,7 +17,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from jaxlab.research.config_names import unlisted_configs
 from jaxlab.research.experimentation import (
     added_settings,
     libraries,
@@ -611,8 +610,7 @@ def config_path(name: str, context: Context) -> Path:
     stem = name.removeprefix("configs/").removesuffix(".py").removesuffix(".toml")
     if stem in shipped:
         return shipped[stem]
-    unlisted = unlisted_configs(context.options)
-    available = ", ".join(n + p.suffix for n, p in shipped.items() if n not in unlisted)
+    available = ", ".join(n + p.suffix for n, p in shipped.items())
     raise ToolError(
         f"no config {name!r}: give configs/NAME.py, one of {available}; a person names "
         "others, and programs, by --compare FILE"

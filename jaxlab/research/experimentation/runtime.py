@@ -22,7 +22,6 @@ from jaxlab.research.experimentation import (
     snapshots,
 )
 from jaxlab.research.experimentation.program_inputs import locate_project
-from jaxlab.research.storage.journal import read_journal
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import Resolution, StoredPlan
 from jaxlab.research.tool import Context
@@ -150,7 +149,7 @@ def list_recorded_plans(context: Context) -> list[StoredPlan]:
     recorded = Workspace(Path(context.options["recorded"]))
     call = None
     plans = []
-    for event in read_journal(recorded.root / "journal.jsonl"):
+    for event in recorded.read_events():
         if event.kind == "tool_start":
             call = event.data["call"]
         elif event.kind in ("plan", "amendment") and call == context.call:

@@ -40,7 +40,7 @@ def run_seconds(
     context: Context, configs: Iterable[Mapping[str, Any]] = ()
 ) -> float | None:
     """Returns the mean seconds per run, measured or estimated; None if unknown."""
-    paths = context.workspace.root.glob(f"runs/*{RESULT_SUFFIX}")
+    paths = context.workspace.root.glob("runs/*/result.json")
     results = [json.loads(path.read_text()) for path in paths]
     durations = [result["seconds"] for result in results if result["status"] == "done"]
     if durations:
@@ -50,9 +50,6 @@ def run_seconds(
         return None
     throughput = UTILIZATION * measure_cpu_flops()
     return STARTUP_SECONDS + statistics.fmean(filter(None, flops)) / throughput
-
-
-RESULT_SUFFIX = "/result.json"
 
 
 def training_flops(config: Mapping[str, Any]) -> float | None:

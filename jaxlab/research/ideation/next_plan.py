@@ -38,7 +38,6 @@ from jaxlab.research.stored_plan import StoredArm, StoredPlan
 from jaxlab.research.tool import Context, Result, tool
 from jaxlab.research.types import BudgetSpent, NeedsHuman, ToolError
 
-PILOT = cost_estimate.PILOT_SEEDS
 POWER = 0.9
 SWEEP_ALPHA_FRACTION = 0.8  # for a sweep's main plan; the rest is for its follow-up
 
@@ -150,7 +149,8 @@ def _is_tested(context: Context, plan: StoredPlan) -> bool:
 
 
 def _propose_pilot(context: Context, experiment: dict[str, Any]) -> dict[str, Any]:
-    seeds = [1000 + i for i in range(int(context.options.get("pilot", PILOT)))]
+    count = int(context.options.get("pilot", cost_estimate.PILOT_SEEDS))
+    seeds = list(range(1000, 1000 + count))
     if (remaining := _runs_left(context)) is not None:
         n_arms = len(experiment["arms"])
         min_runs = n_arms * (len(seeds) + 3)
@@ -381,11 +381,7 @@ def _propose_lower_lr(
     context: Context, experiment: dict[str, Any], n: int, body: StoredPlan
 ) -> dict[str, Any]:
     """Proposes repeating a diverged plan at a third of each learning rate."""
-    if body["stage"] == "follow-up" or any(
-        "diverged" in e.data.get("why", "")
-        for e in context.events()
-        if e.kind == "note"
-    ):
+    if body["stage"] == "follow-up":
         return {"next": "none", "why": "it diverged at a lower learning rate as well"}
     arms = []
     for arm in body["arms"]:

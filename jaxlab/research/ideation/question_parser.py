@@ -16,7 +16,6 @@ from pathlib import Path
 from typing import Any
 
 from jaxlab.config_json import match_spelling
-from jaxlab.research.config_names import unlisted_configs
 from jaxlab.research.experimentation.arms import configs_by_name, resolve_arm
 from jaxlab.research.ideation import cost_estimate
 from jaxlab.research.statistics import matched_budget
@@ -24,6 +23,7 @@ from jaxlab.research.storage.journal import read_journal
 from jaxlab.research.tool import Context, tool
 from jaxlab.research.types import Arm, NeedsHuman, ToolError, to_jsonable
 from jaxlab.system.flatten import flatten_config
+from jaxlab.system.package import shipped_configs
 
 FORMS = """\
     does A match|beat|improve on|differ from B?      compare A and B [and C]
@@ -386,7 +386,9 @@ def resolve_config(word: str, context: Context) -> str:
         return next((c for c in user_configs if Path(c).name == Path(word).name), word)
     stems = _available_configs(context)
     matches = [s for s in stems if word.lower() == s.lower()]
-    listed = sorted(set(stems) - unlisted_configs(context.options))
+    # A config that came after the study must not make its question ambiguous.
+    later = shipped_configs().keys() - context.options.get("shipped_configs", stems)
+    listed = sorted(stems.keys() - later)
     matches = matches or [s for s in listed if word.lower() in s.lower().split("_")]
     if len(matches) != 1:
         problem = "several configs" if matches else "no config"

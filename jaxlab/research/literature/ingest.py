@@ -7,10 +7,9 @@ keys and no TeX commands.
 
 import logging
 import re
-import shutil
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from jaxlab.errors import UserError, format_missing_extra
 from jaxlab.research import pdf
@@ -28,9 +27,6 @@ FIELD_ALIASES = {"journaltitle": "journal", "date": "year"}
 """Maps biblatex field names to BibTeX's."""
 TYPE_ALIASES = {"online": "misc", "thesis": "phdthesis", "report": "techreport"}
 MAX_TITLE_LINES = 6
-ARXIV_STAMP = re.compile(
-    r"arXiv:(\d{4}\.\d{4,5})(?:v\d+)?\s+\[[\w.-]+\]\s+\d+ \w+ (\d{4})"
-)
 
 
 class Reference(NamedTuple):
@@ -41,16 +37,14 @@ class Reference(NamedTuple):
     bibtex: str
     note: str
     """The abstract or annotation, or a placeholder."""
-    paper: Path | None = None
-    """The PDF that the entry links to, if it exists."""
 
 
 def add_files(files: Sequence[str | Path], library_dir: Path) -> list[str]:
     """Adds .bib and .pdf files to a library, and returns one report line per entry.
 
     A PDF is attached to the entry whose key is its name or whose title is on its first
-    page. Otherwise an entry is created from its metadata. `library_dir` is created if
-    missing. Raises `UserError` if a file is missing or has another type.
+    page. `library_dir` is created if missing. Raises `UserError` if a file is missing
+    or has another type, or if a PDF has no entry.
     """
     if not files:
         raise UserError("pass the .bib or .pdf files to add")
@@ -68,20 +62,15 @@ def add_files(files: Sequence[str | Path], library_dir: Path) -> list[str]:
                 text = decode_text(path.read_bytes(), "strict")
             except UnicodeDecodeError:
                 raise UserError(f"{path} is not UTF-8; save it as such") from None
-            references, errors = parse_bibtex(text, path.parent)
+            references, errors = parse_bibtex(text)
             report += [f"{path.name}: {error}" for error in errors]
             report += [_store_entry(reference, library_dir) for reference in references]
     report += [_store_pdf(p, library_dir) for p in paths if p.suffix.lower() == ".pdf"]
     return report
 
 
-def parse_bibtex(
-    text: str, base_dir: Path | None = None
-) -> tuple[list[Reference], list[str]]:
-    """Parses BibTeX into references, and one error message per invalid entry.
-
-    The entries' PDF paths are relative to `base_dir`.
-    """
+def parse_bibtex(text: str) -> tuple[list[Reference], list[str]]:
+    """Parses BibTeX into references, and one error message per invalid entry."""
     try:
         from bibtexparser.entrypoint import parse_string
         from bibtexparser.middlewares import LatexDecodingMiddleware
@@ -95,9 +84,7 @@ def parse_bibtex(
     for entry in bibliography.entries:
         raw = {field.key.lower(): str(field.value) for field in entry.fields}
         if "title" in raw:
-            references.append(
-                normalize_entry(entry.entry_type, entry.key, raw, base_dir)
-            )
+            references.append(normalize_entry(entry.entry_type, entry.key, raw))
         else:
             errors.append(f"{entry.key!r} has no title")
     for block in bibliography.failed_blocks:
@@ -107,9 +94,7 @@ def parse_bibtex(
     return references, errors
 
 
-def normalize_entry(
-    kind: str, key: str, raw: dict[str, str], base_dir: Path | None
-) -> Reference:
+def normalize_entry(kind: str, key: str, raw: dict[str, str]) -> Reference:
     """Returns an entry with a safe key, the `FIELDS` of `raw`, and no TeX commands."""
     fields = {}
     for name, value in raw.items():
@@ -130,8 +115,7 @@ def normalize_entry(
     note = raw.get("abstract") or raw.get("annote") or raw.get("annotation")
     note = note or "Of this work the library has the entry alone, and not the text."
     bibtex = f"@{kind}{{{key},\n{''.join(rows)}}}\n"
-    paper = _linked_pdf(raw.get("file", ""), base_dir)
-    return Reference(key, title, bibtex, note, paper)
+    return Reference(key, title, bibtex, note)
 
 
 def _sanitize_tex(value: str) -> str:
@@ -140,17 +124,6 @@ def _sanitize_tex(value: str) -> str:
     value = value.replace("^2", "²").replace("^3", "³")
     value = re.sub(r"[\\$^]|\s+", lambda m: " " if m[0].isspace() else "", value)
     return re.sub(r"([&%#_])", r"\\\1", value.replace("~", " ")).strip()
-
-
-def _linked_pdf(value: str, base_dir: Path | None) -> Path | None:
-    """Returns the PDF that a `file` field links to; Zotero writes title:path:type."""
-    if base_dir is None:
-        return None
-    for piece in re.split(r"(?<!\\)[:;]", value):
-        path = base_dir / piece.replace("\\:", ":").strip("{} ")
-        if path.suffix.lower() == ".pdf" and path.is_file():
-            return path
-    return None
 
 
 def _choose_key(reference: Reference, titles: dict[str, str]) -> str:
@@ -163,7 +136,7 @@ def _choose_key(reference: Reference, titles: dict[str, str]) -> str:
 
 
 def _store_entry(reference: Reference, library_dir: Path) -> str:
-    """Stores an entry. An existing one with the same title only gains a missing PDF."""
+    """Stores an entry, unless one with the same key and title exists."""
     titles = dict(_titles(library_dir))
     key = _choose_key(reference, titles)
     if key not in titles:
@@ -171,8 +144,6 @@ def _store_entry(reference: Reference, library_dir: Path) -> str:
         (library_dir / f"{key}.bib").write_text(text, encoding="utf-8")
         note = f"{reference.title}\n\n{reference.note}\n"
         (library_dir / f"{key}.md").write_text(note, encoding="utf-8")
-    if reference.paper and not (library_dir / f"{key}.pdf").exists():
-        shutil.copyfile(reference.paper, library_dir / f"{key}.pdf")
     return f"{key}: {reference.title}{' (already present)' if key in titles else ''}"
 
 
@@ -189,14 +160,12 @@ def _store_pdf(path: Path, library_dir: Path) -> str:
             f"the first page of {path} has the titles of {' and '.join(keys)}; name "
             f"the file after its entry, as in {keys[0]}.pdf"
         )
-    if keys:
-        (key,) = keys
-    else:
-        reference = _entry_from_pdf(path, body, first_page)
-        same = [k for k in titles if titles[k] == normalize_title(reference.title)]
-        key = same[0] if same else _choose_key(reference, titles)
-        if not same:
-            _store_entry(reference, library_dir)
+    if not keys:
+        raise UserError(
+            f"{path} has no entry; also pass a .bib file with one whose title heads "
+            f"its first page or whose key is {path.stem}"
+        )
+    (key,) = keys
     target = library_dir / f"{key}.pdf"
     if key != path.stem and target.exists() and target.read_bytes() != body:
         raise UserError(
@@ -222,25 +191,6 @@ def _match_titles(page: str, titles: dict[str, str]) -> list[str]:
     matches = {title for title in titles.values() if title and title in spans}
     longest = {x for x in matches if not any(x in other for other in matches - {x})}
     return [key for key, title in titles.items() if title in longest]
-
-
-def _entry_from_pdf(path: Path, body: bytes, first_page: str) -> Reference:
-    """Builds an entry from a PDF's metadata if the first page confirms its title."""
-    import pypdfium2
-
-    metadata: dict[str, Any] = pypdfium2.PdfDocument(body).get_metadata_dict()
-    title = str(metadata.get("Title") or "").strip()
-    normalized = normalize_title(title)
-    if len(normalized) < 8 or normalized not in normalize_title(first_page):
-        raise UserError(
-            f"{path} has no usable title metadata; also pass a .bib file with an entry "
-            f"whose title heads its first page or whose key is {path.stem}"
-        )
-    raw = {"title": title, "author": str(metadata.get("Author") or "")}
-    if stamp := ARXIV_STAMP.search(first_page):
-        raw |= {"journal": f"arXiv preprint arXiv:{stamp[1]}", "year": stamp[2]}
-    raw = {name: value for name, value in raw.items() if value}
-    return normalize_entry("article" if stamp else "misc", path.stem, raw, path.parent)
 
 
 def write_reference(workspace: Workspace, reference: Reference) -> list[Ref]:

@@ -130,7 +130,7 @@ def to_reference(work: Work) -> ingest.Reference:
     fields = {name: re.sub("[{}]", "", text) for name, text in fields.items() if text}
     kind = "article" if "journal" in fields else "misc"
     fields["abstract"] = work.abstract
-    return ingest.normalize_entry(kind, _name_key(work), fields, None)
+    return ingest.normalize_entry(kind, _name_key(work), fields)
 
 
 def _to_hit(reference: ingest.Reference, citations: int | None) -> Hit:

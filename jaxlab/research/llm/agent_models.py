@@ -145,7 +145,8 @@ def open_backends(
     with contextlib.ExitStack() as stack:
         for options, agents in groups.items():
             own = [e for e in history if e.agent in agents or len(groups) == 1]
-            backend = stack.enter_context(client.backend_context(options, policy, own))
+            backend = client.open_backend(options, policy, own)
+            stack.callback(backend.close)
             backends |= dict.fromkeys(agents, backend)
             if options.is_llm:
                 users = f" for {', '.join(agents)}" if len(groups) > 1 else ""

@@ -1,21 +1,18 @@
 """Requests an agent's next turn from the rule-based model, a server or a recording.
 
 Live models are pydantic-ai models, called one request at a time; the driver owns
-retries, budgets, tool execution and the journal. Every journal is also a recording: a
-`request` event holds the hash of a request, and the next `reply` event its response.
+retries, budgets, tool execution and the journal. Every journal is also a recording:
+its `reply` events hold the responses, in order.
 """
 
 import asyncio
 import contextlib
 import dataclasses
-import datetime
-import hashlib
 import importlib.util
 import math
 import os
 import re
-import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal
 
 from jaxlab.config_json import check_secrets
@@ -31,7 +28,7 @@ from jaxlab.research.llm import (
 from jaxlab.research.llm.context import DEFAULT_CHARS_PER_TOKEN, count_characters
 from jaxlab.research.llm.credentials import is_loopback
 from jaxlab.research.llm.truncation import TruncationCheck
-from jaxlab.research.storage.journal import Event, canonical_json, read_journal
+from jaxlab.research.storage.journal import Event, read_journal
 from jaxlab.research.storage.state import parse_calls
 from jaxlab.research.types import Stopped
 from jaxlab.system.files import normalize_path
@@ -242,8 +239,6 @@ class Backend:
         for event in history:
             if event.kind == "request" and "fallbacks" in event.data:
                 self.fallbacks = {*event.data["fallbacks"].get(self.options.model, ())}
-            elif _is_old_tools_fallback(event):
-                self.fallbacks.add("prompted_tools")
             elif event.kind == "reply":
                 self._has_called_tools |= any(parse_calls(event.data["message"]))
         self.fallbacks -= {"no_images", "no_stream"}  # the server may have gained them
@@ -257,7 +252,6 @@ class Backend:
         self,
         messages: Sequence["ModelMessage"],
         tools: Sequence["ToolDefinition"],
-        key: str,
         poll: Callable[[], object],
         max_tokens: int | None = None,
     ) -> Turn:
@@ -549,7 +543,7 @@ class ReplayBackend(Backend):
         """
         return math.inf if self._reached_cap and not self._recorded else 0.0
 
-    def request_turn(self, messages, tools, key, poll, max_tokens=None) -> Turn:
+    def request_turn(self, messages, tools, poll, max_tokens=None) -> Turn:
         """Returns the next recorded turn; `manager.divergence` checks that it fits."""
         if not self._recorded:
             raise ReplayMiss("no recorded responses are left")
@@ -648,35 +642,10 @@ def check_options(options: ModelOptions) -> None:
 
 
 def parse_retry_delay(headers: Mapping[str, str]) -> float:
-    """Returns the retry delay in seconds from headers that pydantic-ai does not parse.
-
-    That is a fractional Retry-After, which RFC 9110 does not allow, or else the latest
-    reset time among the exhausted rate limits. Header names must be lower-case.
-    """
+    """Returns the seconds of a fractional Retry-After, which pydantic-ai ignores."""
     with contextlib.suppress(KeyError, ValueError):
         return max(float(headers["retry-after"]), 0.0)
-    waits = [0.0]
-    for name, value in headers.items():
-        if "ratelimit-" in name and "reset" in name:
-            if headers.get(name.replace("reset", "remaining"), "0") == "0":
-                waits.append(_parse_reset_time(value))
-    return max(waits)
-
-
-def _parse_reset_time(text: str) -> float:
-    """Parses a rate-limit reset header into seconds from now; 0 if it is unreadable.
-
-    OpenAI and Groq send "6m0s" or "120ms", Anthropic an RFC 3339 timestamp, and
-    OpenRouter milliseconds since the epoch.
-    """
-    with contextlib.suppress(ValueError):
-        number = float(text)
-        return number if number < 1e9 else number / 1e3 - time.time()
-    with contextlib.suppress(ValueError):
-        return datetime.datetime.fromisoformat(text).timestamp() - time.time()
-    units = {"ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
-    parts = re.findall(r"(\d+(?:\.\d+)?)(ms|[smhd])", text)
-    return sum((float(number) * units[unit] for number, unit in parts), 0.0)
+    return 0.0
 
 
 def dump_response(response: "ModelResponse") -> dict[str, Any]:
@@ -696,56 +665,3 @@ def dump_response(response: "ModelResponse") -> dict[str, Any]:
     names = "kind", "model_name", "finish_reason", "provider_name", "provider_details"
     message = {name: row[name] for name in (*names, "canonical_system") if row[name]}
     return message | {"parts": parts}
-
-
-def request_key(
-    messages: Sequence["ModelMessage"], tools: Sequence["ToolDefinition"]
-) -> str:
-    """Returns the SHA-256 of a request, ignoring timestamps and IDs."""
-    contents = [
-        {
-            "kind": message.kind,
-            "parts": [
-                {
-                    name: _hash_images(getattr(part, name))
-                    for name in ("part_kind", "content", "tool_name", "args")
-                    if hasattr(part, name)
-                }
-                for part in message.parts
-            ],
-        }
-        for message in messages
-    ]
-    schemas = [[t.name, t.description, t.parameters_json_schema] for t in tools]
-    return hashlib.sha256(canonical_json([contents, schemas]).encode()).hexdigest()
-
-
-def _hash_images(value: object) -> object:
-    if not isinstance(value, list):
-        return value
-    return [
-        item if isinstance(item, str) else hashlib.sha256(item.data).hexdigest()
-        for item in value
-    ]
-
-
-@contextlib.contextmanager
-def backend_context(
-    options: ModelOptions,
-    policy: Callable[..., "ModelResponse"],
-    history: Sequence[Event] = (),
-) -> Iterator[Backend]:
-    """Yields the result of `open_backend`, and closes it on exit."""
-    backend = open_backend(options, policy, history)
-    try:
-        yield backend
-    finally:
-        backend.close()
-
-
-def _is_old_tools_fallback(event: Event) -> bool:
-    """Returns whether an event marks an older journal's switch to prompted tools.
-
-    Such a journal lists no fallbacks, so the error's stored text is its only record.
-    """
-    return event.kind == "model_error" and "dropped the tools" in event.data["text"]

@@ -15,13 +15,21 @@ import json
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from jaxlab.research.config_names import listed_configs
 from jaxlab.research.llm import images
 from jaxlab.research.llm.prompted_tool_calls import CALL_START
 from jaxlab.research.statistics.attempts import Attempt
-from jaxlab.research.storage.state import Entry, Outcome, Remark, Reply, Session, Study
+from jaxlab.research.storage.state import (
+    Entry,
+    Outcome,
+    Remark,
+    Reply,
+    Session,
+    Study,
+    is_blob,
+)
 from jaxlab.research.tool import Tool
 from jaxlab.research.types import AgentSpec, NeedsHuman, Ref
+from jaxlab.system.package import shipped_configs
 
 if TYPE_CHECKING:
     from pydantic_ai.messages import ModelMessage
@@ -30,7 +38,7 @@ if TYPE_CHECKING:
 COMPACT_ABOVE = 0.75
 COMPACT_TO = 0.5
 KEPT_FRACTION = 0.25
-"""Part of the room for turns that stays filled after a lasting compaction."""
+"""Part of the room for turns that stays filled after a compaction."""
 MAX_IDEA_CHARS = 100
 MAX_INLINE_CHARS = 2_000
 """Length above which a tool result is stored as a blob and may be truncated."""
@@ -93,7 +101,7 @@ def study_prompt(options: Mapping[str, Any], question: str = "") -> str:
         question=json.dumps(question, ensure_ascii=False),
         options=json.dumps(user_options),
         budget=json.dumps(budget),
-        configs=", ".join(listed_configs(options)),
+        configs=", ".join(options.get("shipped_configs", shipped_configs())),
     )
 
 
@@ -174,7 +182,7 @@ def build_messages(
 def format_outcome(outcome: Outcome, read_blob: BlobReader, truncate: bool) -> str:
     """Formats a tool result as JSON, with its tool, status and references."""
     result = outcome.result
-    if isinstance(result, dict) and set(result) == {"blob", "head"}:
+    if is_blob(result):
         if truncate:
             note = f"shortened; all of it: read blobs/{result['blob']}"
             result = {"head": result["head"][:PREFIX_CHARS], "note": note}
@@ -301,7 +309,7 @@ def _summarize_try(attempt: Attempt, idea_chars: int) -> str:
 def _summarize_call(outcome: Outcome) -> dict[str, Any]:
     args = json.dumps(_truncate(outcome.call.args), ensure_ascii=False)
     result = outcome.result
-    if isinstance(result, dict) and set(result) == {"blob", "head"}:
+    if is_blob(result):
         result = {"head": result["head"][:80], "blob": result["blob"]}
     text = json.dumps(result, ensure_ascii=False)
     return {
@@ -362,34 +370,6 @@ def _call_ids(entries: Sequence[Entry]) -> set[str]:
 
 
 def choose_compaction(
-    session: Session,
-    size: Callable[[Compaction], int],
-    window: Window,
-) -> Compaction | None:
-    """Returns the mildest compaction that suffices, or None if none is needed.
-
-    `size` returns the request's size in characters under a compaction. Raises
-    `NeedsHuman` if even the strongest one exceeds the window.
-    """
-    current = Compaction(session.digest_end, session.offload)
-    if size(current) <= window.max_chars(COMPACT_ABOVE):
-        return None
-    candidates = candidate_compactions(session)
-    for compaction in candidates:
-        if compaction != current and size(compaction) <= window.max_chars(COMPACT_TO):
-            return compaction
-    smallest = min(candidates, key=size)
-    if size(smallest) <= window.max_chars(1.0):
-        return smallest if smallest != current else None
-    tokens = int(size(smallest) / window.chars_per_token)
-    raise NeedsHuman(
-        f"the prompt of agent {session.agent} (task, user messages, plan, references) "
-        f"needs about {tokens} tokens, more than the model's window of "
-        f"{window.tokens}; resume with a larger --window or model"
-    )
-
-
-def choose_lasting_compaction(
     session: Session, size: Callable[[Compaction], int], window: Window
 ) -> Compaction | None:
     """Returns a compaction that leaves room for many turns, or None if none is needed.
@@ -402,21 +382,30 @@ def choose_lasting_compaction(
     Once `COMPACT_ABOVE` of that room is used, this drops only images if that reduces
     the use to `COMPACT_TO`. Otherwise it takes the mildest compaction that reduces the
     use to `KEPT_FRACTION`. Results that the model has not read yet are kept if they
-    fit. `size` is as in `choose_compaction`.
+    fit.
+
+    `size` returns the request's size in characters under a compaction. Raises
+    `NeedsHuman` if even the strongest one exceeds the window.
     """
     current = Compaction(session.digest_end, session.offload)
     if size(current) <= window.max_chars(COMPACT_ABOVE):
         return None
     unread = _call_ids([e for e in session.entries if isinstance(e, Reply)][-1:])
-    sparing = [
-        Compaction(c.digest_end, c.offload - unread)
-        for c in candidate_compactions(session)
-    ]
+    candidates = candidate_compactions(session)
+    sparing = [Compaction(c.digest_end, c.offload - unread) for c in candidates]
     sizes = {compaction: size(compaction) for compaction in sparing}
     smallest = min(sizes.values())
     room = window.max_chars(1.0) - smallest
     if room < 0:  # the results that the model has not seen must be truncated too
-        return choose_compaction(session, size, window)
+        strongest = min(candidates, key=size)
+        if size(strongest) <= window.max_chars(1.0):
+            return strongest if strongest != current else None
+        raise NeedsHuman(
+            f"the prompt of agent {session.agent} (task, user messages, plan, "
+            f"references) needs about {size(strongest) / window.chars_per_token:.0f} "
+            f"tokens, more than the model's window of {window.tokens}; resume with a "
+            "larger --window or model"
+        )
     if size(current) <= smallest + COMPACT_ABOVE * room:
         return None
     # An image is cheap to request again, so dropping only images may free less.

@@ -134,23 +134,6 @@ def call_schema(tools: Sequence["ToolDefinition"]) -> dict[str, Any]:
     return {"anyOf": [call(tool) for tool in tools]}
 
 
-def rejects_output_schema(error_text: str) -> bool:
-    """Returns whether a server error indicates that output schemas are unsupported."""
-    return bool(re.search(r"response_format|json_?schema|grammar", error_text, re.I))
-
-
-def rejects_tools(error_text: str) -> bool:
-    """Returns whether a server error indicates that tools are unsupported."""
-    return bool(
-        re.search(
-            r"(?:not|n't) support (?:\w+ )?(?:tool|function)|tool[- _]choice.*requires"
-            r"|tools? (?:is|are) not supported|tool-call-parser|requires --jinja",
-            error_text,
-            re.IGNORECASE,
-        )
-    )
-
-
 def dropped_tools(tokens: int, message_chars: int, request_chars: int) -> bool:
     """Returns whether the reported input `tokens` show that the tools were dropped.
 

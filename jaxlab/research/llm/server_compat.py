@@ -7,8 +7,6 @@ import re
 from collections.abc import Container, Sequence
 from typing import TYPE_CHECKING, Any
 
-from jaxlab.research.llm.prompted_tool_calls import rejects_output_schema, rejects_tools
-
 if TYPE_CHECKING:
     from pydantic_ai.messages import ModelMessage, ModelResponse
     from pydantic_ai.models import Model
@@ -18,6 +16,15 @@ COMPATIBLE = "openai-compatible"
 CALL_IDS = "call_ids"
 """Key in a response's metadata: the provider's IDs of its calls, by the journal's."""
 MAX_ARGUMENT_DEPTH = 50
+
+# The errors with which servers reject a feature.
+_NO_IMAGES = re.compile(r"image|vision|multi-?modal|mmproj", re.I)
+_NO_SCHEMA = re.compile(r"response_format|json_?schema|grammar", re.I)
+_NO_TOOLS = re.compile(
+    r"(?:not|n't) support (?:\w+ )?(?:tool|function)|tool[- _]choice.*requires"
+    r"|tools? (?:is|are) not supported|tool-call-parser|requires --jinja",
+    re.I,
+)
 _NO_STREAM = re.compile(r"(verified to|not support) stream|stream.{,20}supported", re.I)
 _SINGLE_CALLS = re.compile(r"(single|one|parallel|multiple)[- _](tool|function)", re.I)
 
@@ -26,16 +33,16 @@ def find_fallback(
     error: str, sent: Sequence["ModelMessage"], active: Container[str]
 ) -> str | None:
     """Returns the next workaround to try after a server's error, if there is one."""
-    bad_roles = requires_alternation(error)
+    bad_roles = "alternat" in error.lower()
     applies = {
         "max_completion_tokens": "max_tokens" in error and "max_completion_" in error,
         "alternate_roles": bad_roles,
         "single_calls": _SINGLE_CALLS.search(error),
-        "no_images": rejects_images(error) and has_images(sent),
+        "no_images": _NO_IMAGES.search(error) and has_images(sent),
         # If roles still do not alternate, the template has none for tool results.
-        "prompted_tools": rejects_tools(error) or bad_roles,
+        "prompted_tools": _NO_TOOLS.search(error) or bad_roles,
         "no_stream": _NO_STREAM.search(error),
-        "no_schema": "prompted_tools" in active and rejects_output_schema(error),
+        "no_schema": "prompted_tools" in active and _NO_SCHEMA.search(error),
     }
     return next((k for k, v in applies.items() if v and k not in active), None)
 
@@ -89,20 +96,10 @@ def use_legacy_max_tokens(model: "Model", legacy: bool = True) -> "Model":
     return model
 
 
-def rejects_images(error_text: str) -> bool:
-    """Returns whether a server error indicates that images are unsupported."""
-    return bool(re.search(r"image|vision|multi-?modal|mmproj", error_text, re.I))
-
-
 def has_images(messages: Sequence["ModelMessage"]) -> bool:
     """Returns whether any tool result in the messages contains an image."""
     parts = (part for message in messages for part in message.parts)
     return any(isinstance(getattr(part, "content", None), list) for part in parts)
-
-
-def requires_alternation(error_text: str) -> bool:
-    """Returns whether a server error indicates that roles must alternate."""
-    return "alternat" in error_text.lower()
 
 
 def assign_call_ids(

@@ -9,7 +9,7 @@ import dataclasses
 
 from jaxlab.research.experimentation import preregistration
 from jaxlab.research.manager.interventions import Inbox
-from jaxlab.research.manager.plan_summary import format_plan
+from jaxlab.research.manager.plan_summary import format_arguments, format_plan
 from jaxlab.research.statistics import analysis
 from jaxlab.research.storage.journal import Event
 from jaxlab.research.storage.state import (
@@ -46,7 +46,8 @@ class Admission:
             return
         self._check_messages()
         if self.autonomy == "approve-each" and tool.name not in _WITHOUT_OWN_APPROVAL:
-            self._await_decision(self.call.id, format_call(self.call))
+            details = format_arguments(self.call.args or {})
+            self._await_decision(self.call.id, format_call(self.call), details)
         self._check_denial(None)
 
     def guard(self, context: Context) -> Context:
@@ -104,9 +105,9 @@ class Admission:
         if plan in self.study.denied_plans:
             raise Denied(f"a person denied plan {plan}; amend it, or do without it")
 
-    def _await_decision(self, target: str, description: str, details: str = "") -> None:
+    def _await_decision(self, target: str, description: str, details: str) -> None:
         self.inbox.await_approval(
-            target, description, self.patience, self.call, details, self._check_messages
+            target, description, self.patience, details, self._check_messages
         )
 
     def _find_overlapping_denials(self, context: Context, number: int) -> list[int]:

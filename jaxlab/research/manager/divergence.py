@@ -10,9 +10,7 @@ from collections.abc import Iterator
 from typing import NoReturn
 
 from jaxlab.research.llm.client import ModelOptions, ReplayMiss
-from jaxlab.research.manager.recording import read_result
-from jaxlab.research.storage.journal import read_journal
-from jaxlab.research.storage.state import Call, Session
+from jaxlab.research.storage.state import Call, Session, read_result
 from jaxlab.research.storage.workspace import Workspace, open_workspace
 
 _TEXT_TOOLS = frozenset(
@@ -29,7 +27,7 @@ class DivergenceCheck:
 
     def __init__(self, model: ModelOptions) -> None:
         self._recorded = open_workspace(model.model.removeprefix("replay:"))
-        events = read_journal(self._recorded.root / "journal.jsonl")
+        events = self._recorded.read_events()
         self._question = events[0].data["question"]
         self._outcomes = {
             e.data["call"]: e.data for e in events if e.kind == "tool_end"

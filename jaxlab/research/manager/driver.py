@@ -62,7 +62,10 @@ from jaxlab.research.types import (
     to_jsonable,
 )
 from jaxlab.research.writeup.partial_report import revert_report, write_partial_report
+from jaxlab.system import logs
 from jaxlab.system.process import Process, terminate_groups
+
+logger = logs.get_logger(__name__)
 
 Gates = Callable[[Workspace, Sequence[Event]], Sequence[GateResult]]
 Refs = list[dict[str, Any]]
@@ -142,36 +145,31 @@ class Driver:
         journal: Journal,
         agents: Mapping[str, AgentSpec],
         tools: Mapping[str, Tool],
-        backend: client.Backend,
+        backends: Mapping[str, client.Backend],
         gates: Gates,
         settings: Settings,
-        log: Callable[[str], object],
-        agent_backends: Mapping[str, client.Backend] | None = None,
     ) -> None:
         self.ws = ws
         self.journal = journal
-        self.backend = backend
-        self._backends = {**dict.fromkeys(agents, backend), **(agent_backends or {})}
+        self._backends = backends
         self.agents = agents
         self.settings = settings
         self._gates = gates
-        self._log = log
         bound_delegate = dataclasses.replace(delegate, fn=self._delegate)
         self.tools = {**tools, "finish": finish, "delegate": bound_delegate}
         self.study: Study = fold_events(journal.events)
         self._inbox = Inbox(
-            ws, self.study, self._append, log, self._check_limits, self._terminate_runs
+            ws, self.study, self._append, self._check_limits, self._terminate_runs
         )
         self._disk_checked_at = 0.0
         self._disk_bytes = 0
         self._recording = Recording({})
+        backend = backends["manager"]
         self._is_replay = isinstance(backend, client.ReplayBackend)
         is_strict = self._is_replay and backend.options.replay == "strict"
         self._divergence = DivergenceCheck(backend.options) if is_strict else None
 
-    def drive(
-        self, question: str, options: dict[str, Any], manager: str = "manager"
-    ) -> StudyOutcome:
+    def drive(self, question: str, options: dict[str, Any]) -> StudyOutcome:
         """Starts or resumes the study, and runs it until it finishes or is stopped."""
         self._recording = Recording(options)
         self._record_start(question, options)
@@ -179,7 +177,7 @@ class Driver:
             with self._inbox.catch_signals():
                 root = self.study.sessions.get("s0")
                 if root is None:
-                    root = self._open_session(manager, self.study.question, (), None)
+                    root = self._open_session("manager", self.study.question, (), None)
                 self._run_session(root)
                 # A message reopens the manager's session, also after the study ended.
                 while interventions.has_unread_text(self.ws):
@@ -233,7 +231,6 @@ class Driver:
             inbox=self._inbox,
             recording=self._recording,
             append=self._append,
-            log=self._log,
         )
         try:
             turn = request.send(self.settings.backoff)
@@ -275,11 +272,11 @@ class Driver:
             self._answer(session, id, decision)
         if text := context.reply_text(event.data["message"]):
             self._report_text(session, f"{spec.name}: {text}")
-        self._log(f"{spec.name}: {calls_text}")
+        logger.info(f"{spec.name}: {calls_text}")
 
     def _report_text(self, session: Session, line: str) -> None:
         """Logs an agent's text, and sends it as a reply to the user's last message."""
-        self._log(line)
+        logger.info(line)
         remarks = [e for e in session.entries if isinstance(e, Remark)]
         from_user = [remark for remark in remarks if remark.origin == "human"]
         if from_user:
@@ -288,7 +285,6 @@ class Driver:
     def _answer(self, session: Session, message: str, text: str) -> None:
         data = {"message": message, "session": session.id, "decision": text}
         self._append(session.agent, "ack", **data)
-        interventions.write_reply(self.ws, message, text)
 
     def _run_call(self, session: Session, spec: AgentSpec, call: Call) -> None:
         """Runs a call; a failure becomes its result, which the model then reads."""
@@ -383,8 +379,8 @@ class Driver:
         value: object,
         refs: Sequence[Ref] = (),
     ) -> None:
-        for line in interventions.result_log_lines(value):
-            self._log(line)
+        if isinstance(value, dict) and "takes" in value:
+            logger.info(_format_estimate(value))
         value = to_jsonable(value)
         if self._divergence and call.id not in self._recording.outcomes:
             self._divergence.check_outcome(call, status, value)
@@ -483,7 +479,7 @@ class Driver:
         turns = self.study.usage.requests
         if not between_turns:
             turns -= 1  # the request in flight does not count, so that it can finish
-        wall = self.study.active_seconds(self.journal.now())
+        wall = self.study.active_seconds(time.time())
         usage = dataclasses.replace(self.study.usage, wall=wall, requests=turns)
         if why := budget.exhausted_limit(usage, self._disk_bytes, limits):
             raise BudgetSpent(why)
@@ -626,3 +622,10 @@ class Driver:
             self.settings = Settings(**row | {"budget": Budget(**row["budget"])})
         if due := self._recording.next_intervention(self.journal.events):
             self._append(due.agent, due.kind, **due.data | {"replayed": True})
+
+
+def _format_estimate(result: dict[str, Any]) -> str:
+    """Returns the log line for the cost estimate in a tool's result."""
+    subject = f"plan {result['plan_number']}" if "plan_number" in result else "it"
+    why = f" ({result['why']})" if "why" in result else ""
+    return f"{subject} takes {result['takes']}{why}"

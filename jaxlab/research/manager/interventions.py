@@ -18,9 +18,7 @@ from types import FrameType
 from typing import Literal, get_args
 
 from jaxlab.errors import UserError
-from jaxlab.research.patching.patch_report import format_for_approval
-from jaxlab.research.storage.journal import read_journal
-from jaxlab.research.storage.state import TEXT_COMMANDS, Call, Study, fold_events
+from jaxlab.research.storage.state import TEXT_COMMANDS, Study, fold_events
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.tool import Context, tool
 from jaxlab.research.types import Interrupted, NeedsHuman, StoppedByUser, ToolError
@@ -69,7 +67,7 @@ def send_message(
 
 def check_target(ws: Workspace, target: str) -> None:
     """Raises `UserError` unless the study has requested an approval of `target`."""
-    study = fold_events(read_journal(ws.root / "journal.jsonl"))
+    study = fold_events(ws.read_events())
     if target not in study.approval_requests:
         raise UserError(
             f"the study has requested no approval of {target!r}; it waits for "
@@ -160,14 +158,12 @@ class Inbox:
         ws: Workspace,
         study: Study,
         append: Callable[..., object],
-        log: Callable[[str], object],
         check_limits: Callable[[], None],
-        terminate_runs: Callable[[], None] = lambda: None,
+        terminate_runs: Callable[[], None],
     ) -> None:
         self._ws = ws
         self._study = study
         self._append = append
-        self._log = log
         self._check_limits = check_limits
         self._terminate_runs = terminate_runs
         self._signals: list[int] = []
@@ -199,9 +195,7 @@ class Inbox:
             if self._signals:
                 raise StoppedByUser(signal.Signals(self._signals[0]).name)
             for message in drain_inbox(self._ws, self._study.messages, self._append):
-                self._log(format_message(message))
-                if message.command != "say" and not message.text:
-                    write_reply(self._ws, message.id, f"{message.command}: done")
+                logger.info(format_message(message))
                 if message.command == "stop":
                     raise StoppedByUser(message.text or "stopped by the user")
                 if message.command == "interrupt":
@@ -219,33 +213,32 @@ class Inbox:
         target: str,
         description: str,
         timeout: float,
-        call: Call | None = None,
-        details: str = "",
-        check: Callable[[], None] = lambda: None,
-    ) -> bool:
-        """Requests approval, showing `details` or the call's long texts, and awaits it.
+        details: str,
+        check: Callable[[], None],
+    ) -> None:
+        """Requests approval, showing `details`, and waits for the user's decision.
 
         `check` may raise to end the wait. Raises `NeedsHuman` if no `approve` or `deny`
         arrives within `timeout` seconds, not counting pauses.
         """
         study = self._study
         if target in study.approvals:
-            return study.approvals[target]
-        if call and not details:
-            details = format_for_approval(self._ws, call.tool, call.args or {})
+            return
         if target != study.awaited:
             shown = {"shown": details} if details else {}
             data = {"target": target, "what": description, **shown}
             self._append("driver", "approval_request", **data)
-        self._log(f"waiting for `approve {target}`: {description}\n{details}".rstrip())
+        logger.info(
+            f"waiting for `approve {target}`: {description}\n{details}".rstrip()
+        )
         deadline = study.active_seconds(time.time()) + timeout
         while True:
             self.process_messages()
             if study.approvals.get(target) is False:
-                return False
+                return
             check()
             if target in study.approvals:
-                return True
+                return
             self._check_limits()
             if study.active_seconds(time.time()) >= deadline:
                 raise NeedsHuman(
@@ -297,23 +290,6 @@ def _read_message(ws: Workspace, name: str) -> Message | None:
         and len(message.text) <= MAX_MESSAGE_CHARS
     )
     return message if is_valid else None
-
-
-def write_reply(ws: Workspace, message: str, text: str) -> None:
-    """Appends a reply to a message in `outbox/<id>.json`."""
-    path = f"outbox/{message}.json"
-    answers = ws.read_json(path)["answers"] if ws.exists(path) else []
-    ws.write_json(path, {"message": message, "answers": [*answers, text]})
-
-
-def result_log_lines(value: object) -> Iterator[str]:
-    """Yields a log line for a tool result's cost estimate."""
-    if not isinstance(value, dict):
-        return
-    if "takes" in value:
-        subject = f"plan {value['plan_number']}" if "plan_number" in value else "it"
-        why = f" ({value['why']})" if "why" in value else ""
-        yield f"{subject} takes {value['takes']}{why}"
 
 
 def format_message(message: Message) -> str:

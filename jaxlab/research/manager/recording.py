@@ -5,17 +5,16 @@ files which a replay lacks. All other results are computed again; see `divergenc
 """
 
 import collections
-import json
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeGuard
+from typing import Any
 
 from jaxlab.research.experimentation import runner
 from jaxlab.research.experimentation.fingerprint import CHECKOUT
 from jaxlab.research.llm import images
 from jaxlab.research.llm.context import Compaction
-from jaxlab.research.storage.journal import Event, read_journal
-from jaxlab.research.storage.state import Study
+from jaxlab.research.storage.journal import Event
+from jaxlab.research.storage.state import Study, is_blob, read_result
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.types import PLAN_TOOLS, StoppedByUser
 
@@ -63,7 +62,7 @@ class Recording:
         self._interventions: list[tuple[int, Event]] = []
         if "recorded" in options:
             self.workspace = Workspace(Path(options["recorded"]))
-            self._load(read_journal(self.workspace.root / "journal.jsonl"))
+            self._load(self.workspace.read_events())
 
     def _load(self, events: Sequence[Event]) -> None:
         study = Study()
@@ -189,7 +188,7 @@ class Recording:
     def copy_blobs(self, outcome: Mapping[str, Any], target: Workspace) -> None:
         """Copies the long text or the image that a recorded outcome refers to."""
         result = outcome["result"]
-        if _is_blob(result):
+        if is_blob(result):
             target.put_blob(self.workspace.read_text(f"blobs/{result['blob']}"))
         elif images.is_image(result):
             target.put_blob(self.workspace.read_text(f"blobs/{result['image']}"))
@@ -204,13 +203,6 @@ class Recording:
         position = sum(event.kind in _STEPS for event in events)
         pending = self._interventions[sum("replayed" in e.data for e in events) :]
         return pending[0][1] if pending and pending[0][0] <= position else None
-
-
-def read_result(workspace: Workspace, result: object) -> object:
-    """Returns a journaled tool result, from its blob if it is long."""
-    if _is_blob(result):
-        return json.loads(workspace.read_text(f"blobs/{result['blob']}"))
-    return result
 
 
 def rebind_refs(
@@ -230,7 +222,3 @@ def rebind_refs(
             sha = {"sha256": target.ref(path).sha256} if ref.get("sha256") else {}
             rebound.append(ref | sha)
     return rebound
-
-
-def _is_blob(result: object) -> TypeGuard[dict[str, str]]:
-    return isinstance(result, dict) and set(result) == {"blob", "head"}

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from jaxlab.research.llm.client import ModelFailure
 from jaxlab.research.llm.context import DIGEST_PREFIX
+from jaxlab.research.types import Ref
 
 if TYPE_CHECKING:
     from pydantic_ai.messages import ModelMessage, ModelResponse
@@ -92,24 +93,11 @@ class TranscriptView:
         """The successful calls."""
         return tuple(d for d in self.done if d.status == "ok")
 
-    def refs(self, kind: str) -> list["ParsedRef"]:
+    def refs(self, kind: str) -> list[Ref]:
         """Returns the references of a kind, from the task and then from results."""
         rows = [*self.given, *(r for d in self.done for r in d.refs)]
-        return [
-            ParsedRef(kind, row["id"], row.get("sha256"), row.get("summary"))
-            for row in {(r["kind"], r["id"]): r for r in rows}.values()
-            if row["kind"] == kind
-        ]
-
-
-@dataclasses.dataclass(frozen=True)
-class ParsedRef:
-    """A reference parsed from the transcript; a digest omits hash and summary."""
-
-    kind: str
-    id: str
-    sha256: str | None
-    summary: str | None
+        latest = {row["id"]: Ref(**row) for row in rows if row["kind"] == kind}
+        return list(latest.values())
 
 
 Rule = Callable[[TranscriptView], Action]

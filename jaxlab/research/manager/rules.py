@@ -13,11 +13,11 @@ from jaxlab.research.manager.agents import AGENTS, COMMON_TOOLS, NEEDED_TOOLS
 from jaxlab.research.manager.rule_model import (
     Action,
     CompletedCall,
-    ParsedRef,
     Rule,
     TranscriptView,
 )
 from jaxlab.research.review import checks
+from jaxlab.research.types import Ref
 from jaxlab.research.writeup import templates
 
 # Keywords of a user message that requests another plan; see `next_plan.follow_up`.
@@ -228,8 +228,7 @@ def _compile_and_finish(view: TranscriptView) -> Action:
 
 def _delegate(view: TranscriptView, agent: str, task: str) -> Action:
     files = [r for r in view.refs("file") if r.sha256][-4:]
-    refs = [vars(r) for r in (*files, *view.refs("run")[-4:])]
-    refs = [{k: v for k, v in r.items() if v is not None} for r in refs]
+    refs = [ref.json() for ref in (*files, *view.refs("run")[-4:])]
     return view.call("delegate", agent=agent, task=task, refs=refs)
 
 
@@ -281,7 +280,7 @@ def _handled_summary(view: TranscriptView) -> str:
     return f"Messages dealt with: {', '.join(ids)}." if ids else ""
 
 
-def _paper_refs(view: TranscriptView) -> list[ParsedRef]:
+def _paper_refs(view: TranscriptView) -> list[Ref]:
     paths = ("paper/paper.pdf", "paper/paper.json", "facts/ledger.json")
     return [r for r in view.refs("file") if r.id in paths or r.id.startswith("plans/")]
 

@@ -1,6 +1,7 @@
 """Obtains an agent's next response: builds the request, budgets it and retries it."""
 
 import dataclasses
+import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
@@ -14,10 +15,13 @@ from jaxlab.research.storage.state import Session, Study
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.tool import Tool
 from jaxlab.research.types import AgentSpec, Budget, BudgetSpent, NeedsHuman
+from jaxlab.system import logs
 
 if TYPE_CHECKING:
     from pydantic_ai.messages import ModelMessage
     from pydantic_ai.tools import ToolDefinition
+
+logger = logs.get_logger(__name__)
 
 MAX_OUTPUT_USD_FRACTION = 0.25
 """Part of the remaining dollars that one response may reserve. An interrupted request
@@ -39,7 +43,6 @@ class TurnRequest:
     inbox: Inbox
     recording: Recording
     append: Callable[..., Event]
-    log: Callable[[str], object]
 
     def send(self, backoff: float) -> client.Turn:
         """Returns the response; raises `Stopped`, or `NeedsHuman` if there is none."""
@@ -61,12 +64,12 @@ class TurnRequest:
             )
             if isinstance(failure, client.AccessDenied):
                 raise NeedsHuman(str(failure))
-            self.log(f"{agent}: model request failed: {failure}")
+            logger.info(f"{agent}: model request failed: {failure}")
             if self.backend.fallbacks != fallbacks:
                 continue  # a request in another format is not a retry
             delay = retries.schedule(failure, self._count_seconds_left())
             if failure.rate_limited:
-                self.log(f"{agent}: waiting {delay:.1f} s for the rate limit")
+                logger.info(f"{agent}: waiting {delay:.1f} s for the rate limit")
             self.inbox.sleep(delay)
 
     def _send_once(self, window_fraction: float) -> client.Turn:
@@ -83,17 +86,15 @@ class TurnRequest:
         size = context.count_characters(messages, tools)
         self._check_tokens(size)
         max_tokens, reserved_usd = self._reserve_usd(size, window.output_tokens)
-        key = client.request_key(messages, tools)
         self._record(
             "request",
-            key=key,
             characters=size,
             window=limits,
             max_tokens=self.recording.max_tokens.get(turn, max_tokens),
             reserved_usd=reserved_usd,
             fallbacks={backend.options.model: sorted(backend.fallbacks)},
         )
-        reply = backend.request_turn(messages, tools, key, self.inbox.poll, max_tokens)
+        reply = backend.request_turn(messages, tools, self.inbox.poll, max_tokens)
         if backend.options.base_url and not self.recording.turns:
             conversation = self.session.id, frozenset(backend.fallbacks)
             backend.truncation.check(conversation, messages, reply.tokens_in)
@@ -106,7 +107,7 @@ class TurnRequest:
     def _count_seconds_left(self) -> float | None:
         if self.budget.wall is None:
             return None
-        return self.budget.wall - self.study.active_seconds(self.journal.now())
+        return self.budget.wall - self.study.active_seconds(time.time())
 
     def _chars_per_token(self) -> float:
         return self.study.chars_per_token or context.DEFAULT_CHARS_PER_TOKEN
@@ -190,4 +191,4 @@ class TurnRequest:
         turn = session.id, session.turns
         if turn in self.recording.turns:
             return self.recording.compactions.get(turn)
-        return context.choose_lasting_compaction(session, size, window)
+        return context.choose_compaction(session, size, window)

@@ -46,7 +46,6 @@ SYSCALLS = {
 }
 SOCKET_SYSCALLS = {"x86_64": (42, 44, 46, 307), "aarch64": (203, 206, 211, 269)}
 """connect, sendto, sendmsg and sendmmsg: the calls that take a peer's address."""
-PROGRAM = "program.py"
 
 
 class _SockFprog(ctypes.Structure):
@@ -157,9 +156,9 @@ def exec_confined(
     folder: str,
     bounds: str,
     readable: Sequence[str],
-    program: Sequence[str] = (),
-    writable: Sequence[str] = (),
-    processes: int = 0,
+    program: Sequence[str],
+    writable: Sequence[str],
+    processes: int,
 ) -> None:
     """Confines this process, runs `program` as its child and exits with its status.
 
@@ -183,8 +182,7 @@ def exec_confined(
     if child == 0:
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
         forbid_processes(allow_fork=processes > 0)
-        argv = program or (sys.executable, "-I", f"{folder}/{PROGRAM}")
-        os.execvp(argv[0], [*argv])
+        os.execvp(program[0], [*program])
     status = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
     os._exit(status if status >= 0 else 128 - status)
 

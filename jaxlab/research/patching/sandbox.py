@@ -153,7 +153,7 @@ def _run(
     code: str, folder: Path, limits: Limits, poll: Callable[[], object] = lambda: None
 ) -> RunResult:
     folder = folder.resolve()
-    script = folder / launcher.PROGRAM
+    script = folder / "program.py"
     script.unlink(missing_ok=True)  # an earlier program may have made it a symlink
     script.write_text(code)
     # As with -I, which would ignore the seed that gives sets the same order each time.

@@ -1,9 +1,8 @@
 """Combines a patch and further edits into one diff against the project."""
 
-import filecmp
 import shutil
 import tempfile
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 
 from jaxlab.research.patching import patches
@@ -30,9 +29,8 @@ def stack_patch(
         return diff_folders(root, tree, {*inherited, *patches.changed_files(diff)})
 
 
-def diff_folders(old: Path, new: Path, names: Iterable[str]) -> str:
+def diff_folders(old: Path, new: Path, names: Collection[str]) -> str:
     """Returns the unified diff of the named text files, which may be missing."""
-    names = _differing(old, new, names)
     with tempfile.TemporaryDirectory() as scratch:
         folder = Path(scratch)
         _copy_files(old, folder / "a", names)
@@ -41,16 +39,6 @@ def diff_folders(old: Path, new: Path, names: Iterable[str]) -> str:
         flags += " --no-textconv --text --output=diff"  # a pipe would lose CRLF
         patches.run_git(["diff", *flags.split(), "a", "b"], folder)
         return (folder / "diff").read_bytes().decode()
-
-
-def _differing(old: Path, new: Path, names: Iterable[str]) -> list[str]:
-    def differs(a: Path, b: Path) -> bool:
-        if a.is_file() and b.is_file():
-            return not filecmp.cmp(a, b, shallow=False)
-        return a.is_file() or b.is_file()
-
-    filecmp.clear_cache()  # it would miss an edit within one tick of the file clock
-    return sorted(name for name in names if differs(old / name, new / name))
 
 
 def _copy_files(source: Path, target: Path, names: Iterable[str]) -> None:

@@ -6,13 +6,15 @@ advisory.
 """
 
 import hashlib
+import os
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from jaxlab.config_json import omit_later_defaults
 from jaxlab.research import pdf
 from jaxlab.research.experimentation import preregistration
-from jaxlab.research.patching import patch_report
+from jaxlab.research.literature import library
+from jaxlab.research.patching import patches
 from jaxlab.research.review.stored_paper import check_build, has_other_renderer
 from jaxlab.research.statistics import analysis, history, matched_budget
 from jaxlab.research.storage.journal import Event, hash_json
@@ -22,7 +24,7 @@ from jaxlab.research.stored_plan import StoredPlan
 from jaxlab.research.tool import Context, Result, tool
 from jaxlab.research.types import GateResult, ToolError
 from jaxlab.research.writeup import build_pdf, caveats, facts, figures
-from jaxlab.research.writeup.markdown import paper
+from jaxlab.research.writeup.markdown import paper, syntax
 
 Events = Sequence[Event]
 # Exceptions that reading a tampered file can raise.
@@ -226,12 +228,15 @@ def check_figures(workspace: Workspace, _: Events) -> Iterator[str]:
 def check_claims(workspace: Workspace, events: Events) -> Iterator[str]:
     """G6: comparative words have a supporting claim, and every claim is reported."""
     if not has_other_renderer(workspace):  # it passed the lint of its own version
-        yield from paper.check_claims(workspace)
+        yield from (x for x in paper.lint_manuscript(workspace) if " is said" in x)
 
 
 def check_citations(workspace: Workspace, _: Events) -> Iterator[str]:
     """G7: every citation is in the stored bibliography."""
-    yield from paper.check_citations(workspace)
+    stored = library.citable_entries(workspace)
+    for key in syntax.placeholders(paper.parse_manuscript(workspace), "cite"):
+        if key not in stored:
+            yield f"{key!r} is not in the stored bibliography"
 
 
 def _matches_plan(planned: dict[str, Any], actual: dict[str, Any]) -> bool:
@@ -257,15 +262,22 @@ def _check_budgets(workspace: Workspace, plan: StoredPlan, n: int) -> Iterator[s
         yield f"plan {n} does not compare {mismatch}"
 
 
+def check_patches(workspace: Workspace, plan: StoredPlan) -> Iterator[str]:
+    """Yields a finding for each of a plan's patches whose file was modified."""
+    for arm in plan["resolved"].values():
+        if patch := arm.get("change", {}).get("patch"):
+            diff = os.fsdecode(workspace.read_bytes(f"patches/{patch}.patch"))
+            if patches.patch_hash(diff) != patch:
+                yield f"patches/{patch}.patch was changed after it was tested"
+
+
 def check_method(workspace: Workspace, events: Events) -> Iterator[str]:
     """G8: the runs used the planned configs, patches and budgets."""
     withdrawn = caveats.read_retractions(workspace).by_plan
     for n, plan in preregistration.active_plans(workspace, events).items():
         if n not in withdrawn:
             yield from _check_budgets(workspace, plan, n)
-        for finding in patch_report.check_patches(workspace, plan, n):
-            if "does not say" not in finding:
-                yield finding  # the supplement names every patch
+        yield from check_patches(workspace, plan)
         for i, arm, run in preregistration.iter_runs(plan):
             if analysis.read_result(workspace, run) is None:
                 continue

@@ -6,7 +6,7 @@ jaxlab, the hashes vouch for the words and images, and the numbers are still rec
 
 from collections.abc import Iterator, Sequence
 
-from jaxlab.research.storage.journal import Event, read_journal
+from jaxlab.research.storage.journal import Event
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.writeup import rendered
 from jaxlab.research.writeup.manuscript import BUILD_INFO_PATH, MANUSCRIPT_PATH
@@ -34,7 +34,7 @@ def fold_hashes(events: Sequence[Event]) -> dict[str, str]:
 
 def check_build(workspace: Workspace) -> Iterator[str]:
     """Yields what has changed since the paper was compiled."""
-    events = read_journal(workspace.root / "journal.jsonl")
+    events = workspace.read_events()
     builds = _list_builds(events)
     if not builds:
         yield f"the journal has no hashes of the paper; {_REMEDY}"

@@ -11,12 +11,10 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from jaxlab.research import pdf
 from jaxlab.research.experimentation import preregistration
 from jaxlab.research.review import checks, old_scores, stored_paper
-from jaxlab.research.storage.journal import Event, JournalError, read_journal
+from jaxlab.research.storage.journal import Event, JournalError
 from jaxlab.research.storage.workspace import Workspace, open_workspace
-from jaxlab.research.types import GateResult
 from jaxlab.research.writeup import build_pdf, facts
 
 
@@ -26,8 +24,6 @@ class Report:
 
     findings: tuple[str, ...]
     """One line per problem, prefixed with its gate; empty if the study verifies."""
-    numbers: tuple[pdf.Number, ...] = ()
-    """Every number in the PDF, with its source; "text" if an author typed it."""
     facts: int = 0
     runs: int = 0
     """Number of runs whose files were checked."""
@@ -41,13 +37,11 @@ class Report:
 
     def json(self) -> dict[str, Any]:
         """Returns the report as JSON-serializable data."""
-        kinds = [n.kind or "none" for n in self.numbers]
         return {
             "ok": self.ok,
             "findings": list(self.findings),
             "facts": self.facts,
             "runs": self.runs,
-            "numbers": {k: kinds.count(k) for k in sorted(set(kinds))},
         }
 
 
@@ -59,7 +53,7 @@ def verify(root: str | Path) -> Report:
     """
     workspace = open_workspace(root)
     try:
-        events = read_journal(workspace.root / "journal.jsonl")
+        events = workspace.read_events()
     except JournalError as error:
         return Report((f"journal: {error}",))
     findings = [f"journal: {line}" for line in _check_file_hashes(workspace, events)]
@@ -80,13 +74,8 @@ def verify(root: str | Path) -> Report:
     findings += [f"{r.gate}: {finding}" for r in results for finding in r.findings]
     # An outdated paper explains the others.
     findings.sort(key=lambda line: not line.endswith("write the paper again"))
-    return Report(
-        tuple(dict.fromkeys(findings)),
-        tuple(_traced_numbers(workspace, results)),
-        len(_ledger_or_empty(workspace)),
-        runs,
-        warnings,
-    )
+    n_facts = len(_ledger_or_empty(workspace))
+    return Report(tuple(dict.fromkeys(findings)), n_facts, runs, warnings)
 
 
 def _list_warnings(workspace: Workspace) -> tuple[str, ...]:
@@ -107,23 +96,12 @@ def _precedes_paper(workspace: Workspace, events: Sequence[Event]) -> bool:
 
 def _check_file_hashes(workspace: Workspace, events: Sequence[Event]) -> Iterator[str]:
     for path, sha in stored_paper.fold_hashes(events).items():
-        if path.startswith(("notes/", "inbox/", "outbox/")):
+        if path.startswith(("notes/", "inbox/")):
             continue
         if not workspace.exists(path):
             yield f"{path} is missing"
         elif workspace.ref(path).sha256 != sha:
             yield f"{path} was changed since it was written"
-
-
-def _traced_numbers(
-    workspace: Workspace, results: Sequence[GateResult]
-) -> list[pdf.Number]:
-    if not next(r.ok for r in results if r.gate == "G4"):
-        return []
-    _, spans = build_pdf.compile_typst(workspace)
-    chars = pdf.read_chars(workspace.read_bytes("paper/paper.pdf"))
-    numbers = pdf.trace_numbers(chars, spans)
-    return [n if n.kind else n._replace(kind="text") for n in numbers]
 
 
 def _ledger_or_empty(workspace: Workspace) -> dict[str, Any]:

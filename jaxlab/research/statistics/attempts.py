@@ -4,7 +4,7 @@ import dataclasses
 from collections.abc import Sequence
 from typing import Any
 
-from jaxlab.research.storage.journal import Event, read_journal
+from jaxlab.research.storage.journal import Event
 from jaxlab.research.storage.workspace import Workspace
 
 
@@ -105,10 +105,10 @@ def find_incumbent(attempts: Sequence[Attempt]) -> Attempt:
 
 def list_data_changes(workspace: Workspace) -> dict[int, list[str]]:
     """Returns the changed inputs, by the number of the first try that ran on them."""
-    events = read_journal(workspace.root / "journal.jsonl")
+    events = workspace.read_events()
     return {e.data["n"]: e.data["inputs"] for e in events if e.kind == "data_change"}
 
 
 def list_attempts(workspace: Workspace) -> list[Attempt]:
     """Returns a study's attempts, in order."""
-    return fold_attempts(read_journal(workspace.root / "journal.jsonl"))
+    return fold_attempts(workspace.read_events())

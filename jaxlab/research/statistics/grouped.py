@@ -62,7 +62,7 @@ def count_groups_needed(alpha: float) -> int:
 
 @dataclasses.dataclass(frozen=True)
 class GroupedSample:
-    """The differences of one comparison; it implements `hypothesis_tests.Sample`."""
+    """The differences of one comparison, with the tests that apply to them."""
 
     difference_s: np.ndarray
     """The difference in the statistic of all rows; NaN if a run failed."""
@@ -226,25 +226,9 @@ def _resample_effects(parts: bytes) -> np.ndarray:
     the effect, and its fraction of the weight. A subset's mean effect is the sum of its
     contributions divided by the sum of its fractions.
     """
-    from scipy import stats
-
     parts_g2 = np.frombuffer(parts).reshape(-1, 2)
-    member_rg = _list_subsets(len(parts_g2))
-
-    def compute_effect(member_g: np.ndarray, axis: int) -> np.ndarray | float:
-        sums = np.moveaxis(member_g, axis, -1) @ parts_g2
-        return sums[..., 0] / sums[..., 1]
-
-    # Unlike `permutation_test`, this takes its resamples from the caller, so a stored
-    # verdict does not depend on how a version of SciPy draws them.
-    result = stats.monte_carlo_test(
-        np.ones(len(parts_g2)),
-        lambda size: member_rg,
-        compute_effect,
-        vectorized=True,
-        n_resamples=len(member_rg),
-    )
-    return np.sort(result.null_distribution)
+    sums_r2 = _list_subsets(len(parts_g2)) @ parts_g2
+    return np.sort(sums_r2[:, 0] / sums_r2[:, 1])
 
 
 @functools.lru_cache(1)

@@ -18,9 +18,11 @@ few pairs.
 import math
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple, Protocol, runtime_checkable
+from typing import NamedTuple
 
 import numpy as np
+
+from jaxlab.research.statistics.grouped import GroupedSample
 
 Floats = Sequence[float] | np.ndarray
 FRESH_SEEDS = range(1000, 2**31)
@@ -278,40 +280,9 @@ class Verdict:
     """Confidence level of the interval."""
 
 
-@runtime_checkable
-class Sample(Protocol):
-    """The differences of one comparison, with the tests that apply to them."""
-
-    @property
-    def n(self) -> int:
-        """The number of seeds."""
-        ...
-
-    @property
-    def mean(self) -> float:
-        """The mean difference; NaN without any seed."""
-        ...
-
-    def take(self, seeds: int) -> Sample:
-        """Returns the first `seeds` seeds, without those that have a failed run."""
-        ...
-
-    def test_difference(self) -> float:
-        """Returns the two-sided p-value for the null hypothesis of no difference."""
-        ...
-
-    def test_equivalence(self, margin: float) -> float:
-        """Returns the p-value for the null hypothesis |difference| >= margin."""
-        ...
-
-    def find_interval(self, level: float, outcome: str) -> tuple[float, float]:
-        """Returns the confidence interval that is reported with a verdict's outcome."""
-        ...
-
-
 @dataclass(frozen=True)
 class _Pairs:
-    """The `Sample` of an array of paired differences."""
+    """An array of paired differences, with the methods of a `GroupedSample`."""
 
     d: np.ndarray
     test: str
@@ -345,8 +316,16 @@ class _Pairs:
         return confidence_interval(self.d, level, test)
 
 
+def _to_sample(
+    d: Floats | GroupedSample, test: str, rules: int
+) -> _Pairs | GroupedSample:
+    if isinstance(d, GroupedSample):
+        return d
+    return _Pairs(np.asarray(d, float), test, rules)
+
+
 def decide(
-    differences: Mapping[str, Floats | Sample],
+    differences: Mapping[str, Floats | GroupedSample],
     looks: Sequence[int],
     alpha: float,
     margin: float = 0.0,
@@ -373,10 +352,7 @@ def decide(
         A verdict per comparison. A difference is claimed at the first look where it is
         significant, and stays claimed. Once all are settled, later looks are skipped.
     """
-    samples = {
-        name: d if isinstance(d, Sample) else _Pairs(np.asarray(d, float), test, rules)
-        for name, d in differences.items()
-    }
+    samples = {name: _to_sample(d, test, rules) for name, d in differences.items()}
     if done is None:
         n_seeds = max((sample.n for sample in samples.values()), default=0)
         done = [k for k, n in enumerate(looks) if n <= n_seeds]
@@ -439,21 +415,6 @@ def decide(
     return verdicts
 
 
-def holm_levels(ps: Floats, level: float) -> list[float]:
-    """Returns the level at which Holm's procedure tests each p-value, in input order.
-
-    A hypothesis is rejected if its p-value is at most its level, which is exactly when
-    the interval at 1 - level excludes zero.
-    """
-    order = np.argsort(ps, kind="stable")
-    n_rejected = sum(p <= level for p in holm(ps))
-    levels = [0.0] * len(order)
-    for rank, i in enumerate(order):
-        # Hypotheses after the first failure keep the level at which it stopped.
-        levels[i] = level / (len(order) - min(rank, n_rejected))
-    return levels
-
-
 class _HolmTest(NamedTuple):
     """One hypothesis in Holm's procedure."""
 
@@ -464,10 +425,19 @@ class _HolmTest(NamedTuple):
 
 
 def _apply_holm(ps: Mapping[str, float], level: float) -> dict[str, _HolmTest]:
-    """Runs Holm's procedure on named p-values, at the family-wise `level`."""
-    values = list(ps.values())
-    tests = map(_HolmTest, holm(values), holm_levels(values, level), strict=True)
-    return dict(zip(ps, tests, strict=True))
+    """Runs Holm's procedure on named p-values, at the family-wise `level`.
+
+    A hypothesis is rejected if its p-value is at most its own level, which is exactly
+    when the interval at 1 - level excludes zero.
+    """
+    adjusted = dict(zip(ps, holm(list(ps.values())), strict=True))
+    n_rejected = sum(p <= level for p in adjusted.values())
+    tests = {}
+    for rank, name in enumerate(sorted(ps, key=ps.__getitem__)):
+        # Hypotheses after the first failure keep the level at which it stopped.
+        own_level = level / (len(ps) - min(rank, n_rejected))
+        tests[name] = _HolmTest(adjusted[name], own_level)
+    return tests
 
 
 def all_settled(verdicts: Iterable[Verdict]) -> bool:

@@ -73,18 +73,12 @@ class Journal:
         events: list[Event],
         redact: Callable[[str], str],
         fsync: Callable[[int], None],
-        clock: Callable[[], float],
     ) -> None:
         self.path = path
         self.events = events
         self._fd = fd
         self._redact = redact
         self._fsync = fsync
-        self._clock = clock
-
-    def now(self) -> float:
-        """Returns the current time on the clock that timestamps events."""
-        return self._clock()
 
     def append(self, agent: str, kind: str, /, **data: object) -> Event:
         """Redacts secrets from an event and appends it durably.
@@ -95,7 +89,7 @@ class Journal:
         prev = self.events[-1].hash if self.events else ""
         row = {
             "i": len(self.events),
-            "t": self._clock(),
+            "t": time.time(),
             "agent": agent,
             "kind": kind,
             "data": data,
@@ -126,12 +120,11 @@ def open_journal(
     *,
     redact: Callable[[str], str] = lambda text: text,
     fsync: Callable[[int], None] = os.fsync,
-    clock: Callable[[], float] = time.time,
 ) -> Iterator[Journal]:
     """Opens or creates a journal in an existing folder, and holds its lock until exit.
 
-    `redact` removes secrets from an event's JSON text, and `clock` returns the Unix
-    time. `fsync` gets the file descriptor after each event; tests inject crashes there.
+    `redact` removes secrets from an event's JSON text. `fsync` gets the file descriptor
+    after each event; tests inject crashes there.
 
     Raises:
         JournalError: another process holds the lock, or `read_journal` would raise.
@@ -150,7 +143,7 @@ def open_journal(
         if valid_bytes < os.fstat(fd).st_size:
             os.ftruncate(fd, valid_bytes)
             os.fsync(fd)
-        yield Journal(path, fd, events, redact, fsync, clock)
+        yield Journal(path, fd, events, redact, fsync)
     finally:
         os.close(fd)
 

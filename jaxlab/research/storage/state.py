@@ -8,10 +8,10 @@ import dataclasses
 import json
 import re
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, TypeGuard
 
 from jaxlab.research.storage.journal import Event
-from jaxlab.research.study_format import StudyFormat, read_format
+from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.types import DELEGATIONS_PER_MESSAGE, Ref
 
 
@@ -186,11 +186,6 @@ class Study:
             n for n in numbers if self.approvals.get(format_plan_target(n)) is False
         ]
 
-    @property
-    def format(self) -> StudyFormat:
-        """The study's format."""
-        return read_format(self.options)
-
     def apply(self, event: Event) -> None:
         """Updates the state with one event."""
         data = event.data
@@ -213,9 +208,7 @@ class Study:
     def _on_resume(self, event: Event, data: dict[str, Any]) -> None:
         if "settings" in data:  # for example a larger budget, which tools read too
             self.options = {**self.options, "settings": data["settings"]}
-        # Runs must not receive these variables either. Earlier releases had only one.
-        keys = [data["key_env"]] if "key_env" in data else data.get("later_key_envs")
-        if keys:
+        if keys := data.get("later_key_envs"):  # runs must not receive these either
             names = [*self.options.get("later_key_envs", ()), *keys]
             self.options = {**self.options, "later_key_envs": names}
         if "agent_models" in self.options:
@@ -317,7 +310,7 @@ class Study:
             self._deliver(Remark("human", data["message"], text), command)
         elif command == "interrupt":
             self.last_message = event.i
-            if self.format.announces_interrupts and (session := self.active()):
+            if session := self.active():
                 notice = "a person interrupted your work, and ended any runs"
                 session.entries.append(Remark("driver", data["message"], notice))
 
@@ -400,6 +393,16 @@ def find_denials(events: Iterable[Event]) -> set[int]:
 
 
 MESSAGE_ID = re.compile(r"(Message )?\d{20}-[0-9a-f]{8}: ")  # hidden from the user
+
+
+def is_blob(result: object) -> TypeGuard[dict[str, str]]:
+    """Returns whether a journaled tool result only refers to its long text."""
+    return isinstance(result, dict) and set(result) == {"blob", "head"}
+
+
+def read_result(workspace: Workspace, result: object) -> object:
+    """Returns a journaled tool result, from its blob if it is long."""
+    return workspace.read_json(f"blobs/{result['blob']}") if is_blob(result) else result
 
 
 def format_plan_target(number: int) -> str:

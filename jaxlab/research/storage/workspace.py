@@ -10,10 +10,10 @@ directory on a path is opened with O_NOFOLLOW, which prevents time-of-check race
     code.git/ restore/       the code of all tries (see `patching.repository`)
     snapshots/               the agents' projects (see `experimentation.snapshots`)
     facts/ledger.json        facts, from which figures/ paper/ reviews/ are derived
-    notes/past_findings.md   findings, negative results, open questions
+    notes/                   the user's own files, for agents to read
     agents/<name>/           each agent's own files
     blobs/<sha256>           long tool results and images
-    inbox/{new,cur}/ outbox/ messages from and to users
+    inbox/{new,cur}/         messages from users
     library/                 citable sources (see `literature.library`)
     .gitignore               makes git ignore the whole study
     before.json              hashes of the files that a partial report has overwritten
@@ -32,13 +32,14 @@ from pathlib import Path
 from typing import Any
 
 from jaxlab.errors import UserError
+from jaxlab.research.storage.journal import Event, read_journal
 from jaxlab.research.study_format import StudyFormat, read_format
 from jaxlab.research.types import Ref, ToolError, to_jsonable
 from jaxlab.system.files import raise_unless_absent, require_local
 
 FOLDERS = (
     *("plans", "runs", "facts", "notes", "agents", "blobs", "figures", "paper"),
-    *("reviews", "inbox/new", "inbox/cur", "outbox"),
+    *("reviews", "inbox/new", "inbox/cur"),
 )
 REPOSITORY = "code.git"
 SNAPSHOTS = "snapshots"
@@ -67,6 +68,10 @@ class Workspace:
         with (self.root / "journal.jsonl").open("rb") as journal:
             first = json.loads(journal.readline() or "{}")
         return read_format(first.get("data", {}).get("options", {}))
+
+    def read_events(self) -> list[Event]:
+        """Returns the study's events; see `journal.read_journal`."""
+        return read_journal(self.root / "journal.jsonl")
 
     def redact(self, text: str) -> str:
         """Replaces each secret in `text`, both in raw and in JSON-escaped form."""

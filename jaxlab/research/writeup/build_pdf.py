@@ -1,16 +1,11 @@
-"""Tools that edit the manuscript and compile it to Typst, LaTeX and PDF.
+"""Tools that edit the manuscript and compile it to a PDF, with Typst.
 
 Nothing is compiled while the lint has findings, such as a typed result, an unknown
 citation or an unsupported claim.
 """
 
 import json
-import os
 import re
-import shutil
-import subprocess
-import tempfile
-from pathlib import Path
 from typing import Any
 
 from jaxlab.errors import UserError, format_missing_extra
@@ -19,7 +14,6 @@ from jaxlab.research.experimentation import preregistration
 from jaxlab.research.literature import library
 from jaxlab.research.statistics import history
 from jaxlab.research.storage.workspace import Workspace
-from jaxlab.research.stored_plan import Plans
 from jaxlab.research.tool import Context, Result, tool
 from jaxlab.research.types import ToolError
 from jaxlab.research.writeup import (
@@ -41,23 +35,10 @@ from jaxlab.system.package import installed_versions
 RULE_BASED_FOOTER = (
     "Written by a rule-based driver, not by a person or a language model."
 )
-_NO_TEX = "no TeX here"
-
-
-def lint_manuscript(workspace: Workspace) -> list[str]:
-    """Returns the manuscript's lint findings."""
-    return paper.lint_manuscript(workspace)
-
-
-def render_section(
-    workspace: Workspace, section: str, plan: int, plans: Plans
-) -> dict[str, Any]:
-    """Returns a section from the templates; see `templates.render_section`."""
-    return templates.render_section(workspace, section, plan, plans)
 
 
 def check_no_symlinks(workspace: Workspace) -> None:
-    """Raises `ToolError` if a compiler's input has a symlink, which it would follow."""
+    """Raises `ToolError` if Typst's input has a symlink, which it would follow."""
     for folder in ("paper", "figures"):
         for path in (workspace.root / folder, *(workspace.root / folder).rglob("*")):
             if path.is_symlink():
@@ -82,7 +63,6 @@ def compile_typst(
     embedded = [str(workspace.root / fonts.FOLDER)]
     compiler = typst.Compiler(root=root, font_paths=embedded, ignore_system_fonts=True)
     main = str(workspace.root / "paper" / source)
-    pdf_bytes = b""
     try:
         pdf_bytes = compiler.compile(main, timestamp=0)
         assert isinstance(pdf_bytes, bytes)
@@ -90,37 +70,6 @@ def compile_typst(
     except typst.TypstError as error:
         raise ToolError(f"typst: {error}") from None
     return pdf_bytes, pdf.parse_spans(positions)
-
-
-def compile_latex(workspace: Workspace) -> tuple[bytes, list[str]]:
-    """Compiles `paper/main.tex`; returns the PDF and its fact ids in order.
-
-    pdflatex runs on a copy, without shell escape. A failure raises `ToolError`.
-    """
-    check_no_symlinks(workspace)
-    with tempfile.TemporaryDirectory() as name:
-        folder = Path(name) / "paper"
-        shutil.copytree(workspace.root / "paper", folder)
-        shutil.copytree(workspace.root / "figures", Path(name) / "figures")
-        env = {"PATH": os.environ.get("PATH", ""), "HOME": name}
-        env |= {"openin_any": "r", "openout_any": "p"}
-        env["SOURCE_DATE_EPOCH"] = "0"
-        tex = ["pdflatex", "-interaction=nonstopmode", "-halt-on-error"]
-        tex += ["-no-shell-escape", "main.tex"]
-        steps = [tex, ["bibtex", "main"], tex, tex]
-        if not (folder / "refs.bib").read_text().strip():
-            steps = [tex, tex]
-        for step in steps:
-            process = subprocess.run(
-                step, cwd=folder, env=env, capture_output=True, text=True, timeout=120
-            )
-            if process.returncode and step[0] == "pdflatex":
-                lines = [r for r in process.stdout.splitlines() if r.startswith("!")]
-                raise ToolError(
-                    f"pdflatex: {' '.join(lines[:3]) or process.stdout[-300:]}"
-                )
-        order = (folder / "main.facts").read_text().split()
-        return (folder / "main.pdf").read_bytes(), order
 
 
 def _credit_models(options: dict[str, Any]) -> str:
@@ -181,13 +130,13 @@ def draft_section(
         ]
         plan = max(ran, default=None)  # its values are all that there is to report
     main = templates.select_main_plan(plans) if plan is None else plan
-    draft = render_section(context.workspace, section, main, plans)
+    draft = templates.render_section(context.workspace, section, main, plans)
     texts = json.dumps(draft["blocks"])
     keys = re.findall(r"\{cite:([^{}]+)\}", texts)
     folder = library.find_user_library(context)
     refs = library.copy_entries(context.workspace, keys, folder)
     if place and draft["blocks"]:
-        result = write_section(context, draft["title"], draft["blocks"])
+        result = set_section(context, draft["title"], draft["blocks"])
         return Result(result.value, (*refs, *result.refs))
     return {"findings": [], "empty": True} if place else Result(draft, refs)
 
@@ -203,11 +152,6 @@ def set_section(context: Context, title: str, blocks: list[dict[str, Any]]) -> R
             texts}. Write results as {fact:ID}, test outcomes as {claim:PLAN/COMPARISON}
             and citations as {cite:KEY}. An empty list removes the section.
     """
-    return write_section(context, title, blocks)
-
-
-def write_section(context: Context, title: str, blocks: list[dict[str, Any]]) -> Result:
-    """Implements `set_section`."""
     workspace = context.workspace
     document: dict[str, Any] = {"title": "", "abstract": "", "sections": []}
     if workspace.exists(MANUSCRIPT_PATH):
@@ -229,7 +173,7 @@ def write_section(context: Context, title: str, blocks: list[dict[str, Any]]) ->
             document["sections"] = [s for s in sections if s["title"] != title]
     manuscript.check_schema(document)
     ref = workspace.write_json(MANUSCRIPT_PATH, document)
-    return Result({"findings": lint_manuscript(workspace)[:10]}, (ref,))
+    return Result({"findings": paper.lint_manuscript(workspace)[:10]}, (ref,))
 
 
 SECTION_ORDER = ("Introduction", "Related work", "Method", "Results", "Follow-up")
@@ -244,10 +188,7 @@ def _insertion_index(titles: list[str], title: str) -> int:
 
 @tool("idempotent")
 def compile_paper(context: Context) -> Result:
-    """Compiles the stored sections to paper/paper.pdf, or returns the problems to fix.
-
-    `filled` in the result is the fraction of each page's height that is used.
-    """
+    """Compiles the stored sections to paper/paper.pdf, or returns what to fix."""
     workspace = context.workspace
     problems = paper.lint_manuscript(workspace)
     if problems:
@@ -256,29 +197,17 @@ def compile_paper(context: Context) -> Result:
     build, refs = paper.prepare_build(workspace, footer)
     for name, text in paper.render_sources(workspace, build).items():
         refs.append(workspace.write_text(f"paper/{name}", text))
-    pdf_bytes, spans = compile_typst(workspace)
-    chars = pdf.read_chars(pdf_bytes)
-    numbers = pdf.trace_numbers(chars, spans)
+    pdf_bytes, _ = compile_typst(workspace)
     refs.append(workspace.write_bytes("paper/paper.pdf", pdf_bytes))
     supplement, _ = compile_typst(workspace, "supplement.typ")
     refs.append(workspace.write_bytes("paper/supplement.pdf", supplement))
     build |= {
         "renderer": rendered.hash_renderer(),
         "versions": tool_versions(),
-        "pages": max((c.page for c in chars), default=0),
-        "numbers": len(numbers),
-        "facts": sum(n.kind == "fact" for n in numbers),
+        "pages": max((c.page for c in pdf.read_chars(pdf_bytes)), default=0),
     }
     refs.append(workspace.write_json(BUILD_INFO_PATH, build))
     value = {"pages": build["pages"], "warnings": build["warnings"]}
-    value |= {"latex": _NO_TEX, "filled": pdf.page_fill(pdf_bytes)}
-    if shutil.which("pdflatex"):
-        value["latex"] = "compiled"
-        try:
-            body, _ = compile_latex(workspace)
-            refs.append(workspace.write_bytes("paper/latex.pdf", body))
-        except (ToolError, subprocess.TimeoutExpired) as error:
-            value["latex"] = f"failed: {error}"
     return Result(value, rendered.withhold_hashes(context, refs))
 
 

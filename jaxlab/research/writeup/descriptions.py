@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from jaxlab.research.experimentation import preregistration
 from jaxlab.research.statistics import history
-from jaxlab.research.statistics.attempts import Attempt
+from jaxlab.research.statistics.attempts import Attempt, list_lineage
 from jaxlab.research.storage.journal import Event
 from jaxlab.research.storage.state import find_denials
 from jaxlab.research.storage.workspace import Workspace
@@ -24,14 +24,6 @@ def find_denied_plans(events: Sequence[Event]) -> set[int]:
     return find_denials(events) - started
 
 
-def trace_lineages(tries: Sequence[Attempt]) -> dict[int | None, set[int]]:
-    """Returns, by number, the tries whose changes a try includes: itself too."""
-    lineages: dict[int | None, set[int]] = {None: set()}
-    for a in tries:
-        lineages[a.n] = lineages[a.parent] | {a.n}
-    return lineages
-
-
 def describe_arms(
     workspace: Workspace,
     plan: StoredPlan,
@@ -44,7 +36,7 @@ def describe_arms(
     the earlier changes that another arm lacks. A `brief` label, as for a figure, gives
     only the number of these changes.
     """
-    lineages = trace_lineages(tries)
+    lineages = {a.n: {x.n for x in list_lineage(tries, a.n)} for a in tries}
     compared = []
     labels = {}
     for a in tries:
@@ -53,7 +45,7 @@ def describe_arms(
             compared += [a] if arm in plan["arms"] else []
     for a in (a for a in compared if a.n):
         others = [lineages[b.n] for b in compared if b is not a] or [{0}]
-        earlier = sorted(lineages[a.parent] - set.intersection(*others))
+        earlier = sorted(lineages[a.parent or 0] - set.intersection(*others))
         if not brief:
             changes = [f"{_quote_idea(tries[n])} (try {n})" for n in (*earlier, a.n)]
             labels[a.arm] = " plus ".join(changes)

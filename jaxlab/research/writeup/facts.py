@@ -12,7 +12,7 @@ checked. Operation names and their parameters are stored in ledgers; `?` is opti
 | setting | arm, field | a config value, by dotted name |
 | field | field | the name of a config field, which may contain digits |
 | runs | arm?, status? | number of runs |
-| change | arm, part | a property of the arm's patch; see `patch_report.PATCH_FIELDS` |
+| change | arm, part | a property of the arm's patch; see `PATCH_FIELDS` |
 | left_out | arm | number of finished runs that an amendment left unused |
 | settings | arm | the arm's overrides, as text |
 | before | part | counts at registration: runs, own or looks |
@@ -50,7 +50,6 @@ import numpy as np
 
 from jaxlab.config_json import match_spelling
 from jaxlab.research.experimentation import preregistration
-from jaxlab.research.patching import patch_report
 from jaxlab.research.statistics import analysis, attempts, history, hypothesis_tests
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import NumberedPlan, StoredPlan
@@ -70,6 +69,8 @@ TESTED_OPS = ("mean", "value", "difference", "relative", "verdict")
 RESULT_OPS = (*TESTED_OPS, "sd", "measured", "cost", "script")
 PROSE_OPS = "arm", "settings", "changed", "contrast", "design", "data", "budget", "jump"
 """Operations whose value is jaxlab's wording, which another version may change."""
+PATCH_FIELDS = "patch", "why", "files", "added", "removed", "tests"
+"""The properties of a patch that a fact can state; "patch" is its hash."""
 _STANDARD_PLAN_FIELDS = (
     "stage",
     "metric",
@@ -191,7 +192,11 @@ def _setting(workspace: Workspace, plan: StoredPlan, arm: str, field: str) -> Va
 
 
 def _change(_: Workspace, plan: StoredPlan, arm: str, part: str) -> Value:
-    return patch_report.patch_field(plan, arm, part)
+    change = plan["resolved"].get(arm, {}).get("change")
+    if change is None or part not in PATCH_FIELDS:
+        raise ToolError(f"arm {arm} has no changed code with {part!r}: {PATCH_FIELDS}")
+    value = change[part]
+    return ", ".join(value) or "none" if isinstance(value, list) else value
 
 
 def _field(_: Workspace, plan: StoredPlan, field: str) -> Value:
@@ -757,7 +762,7 @@ def _arm_specs(
         yield "mean", {"arm": arm}
         yield "sd", {"arm": arm}
     if "change" in resolved:
-        for part in patch_report.PATCH_FIELDS:
+        for part in PATCH_FIELDS:
             yield "change", {"arm": arm, "part": part}
     for field in COMMON_SETTINGS:
         if field not in varied and _has_leaf(resolved["config"], field):
@@ -876,23 +881,16 @@ def compute_facts(
     if facts and plan is None:
         raise ToolError("which plan are these facts of?")
     computed: dict[str, Any] = {}
-    skipped = 0
     for n in registrations if plan is None else (plan,):
-        specs = [
-            (f.get("op", ""), f.get("selector", {}), f.get("fmt")) for f in facts or ()
-        ]
-        specs = specs or [(op, s, None) for op, s in standard_specs(workspace, n)]
-        for op, selector, fmt in specs:
-            try:
-                fact = compute(workspace, n, op, selector, fmt)
-                computed[fact.id] = dataclasses.asdict(fact)
-            except ToolError:
-                if facts:
-                    raise
-                skipped += 1
+        if not facts:
+            computed |= compute_standard_facts(workspace, n)
+        for f in facts or ():
+            op = f.get("op", "")
+            fact = compute(workspace, n, op, f.get("selector", {}), f.get("fmt"))
+            computed[fact.id] = dataclasses.asdict(fact)
     ref = write_ledger(workspace, load_ledger(workspace) | computed)
     context.record("fact", plan=plan, count=len(computed), sha256=ref.sha256)
-    value: dict[str, Any] = {"computed": len(computed), "skipped": skipped}
+    value: dict[str, Any] = {"computed": len(computed)}
     if facts:
         value["facts"] = {k: format_fact(f) for k, f in computed.items()}
     return Result(value, rendered.withhold_hashes(context, [ref]))

@@ -36,8 +36,6 @@ UNITS = {
     "time/tokens_per_second": "tokens per second",
     "time/step": "seconds",
 }
-DRAWING_VERSION = 3
-"""Version of the plotting code; for older figures only the data are compared."""
 PORTABLE_DIGITS = 9
 """Significant digits of a statistic on which all CPUs and SciPy versions agree."""
 
@@ -147,11 +145,10 @@ def _curves(workspace: Workspace, plan: StoredPlan, metric: str) -> TableLists:
             bounds = min(values), max(values)
             rows.append([arm, step, len(values), float(np.mean(values)), *bounds])
     if rows and len({row[0] for row in rows}) == len(rows):
-        if workspace.format.rejects_single_points:
-            raise ToolError(
-                f"each run logs {metric} once, which is no curve; `facts` lists the "
-                "curves of other metrics"
-            )
+        raise ToolError(
+            f"each run logs {metric} once, which is no curve; `facts` lists the "
+            "curves of other metrics"
+        )
     return ["arm", axis, "runs", "mean", "lowest", "highest"], rows
 
 
@@ -207,17 +204,14 @@ def _tabulate_grid(
 
 
 def _sweep(workspace: Workspace, plan: StoredPlan, metric: str) -> TableLists:
-    is_mixed = (
-        workspace.format.separates_configs
-        and len({a["config"] for a in plan["arms"]}) > 1
-    )
-    if is_mixed or (sweep := facts.swept_values(plan)) is None:
-        if not is_mixed:
-            if grid := _tabulate_grid(workspace, plan, metric):
-                return grid
+    if len({arm["config"] for arm in plan["arms"]}) > 1:
+        raise ToolError("the plan's arms have different configs, so it is no sweep")
+    if (sweep := facts.swept_values(plan)) is None:
+        if grid := _tabulate_grid(workspace, plan, metric):
+            return grid
         raise ToolError("the plan does not sweep one number over three or more arms")
-    (field, values) = sweep
-    (header, rows) = _arms(workspace, plan, metric)
+    field, values = sweep
+    header, rows = _arms(workspace, plan, metric)
     swept = sorted([values[arm], *rest] for arm, *rest in rows if arm in values)
     # An arm without the setting keeps its name, and is drawn as a level.
     references = [row for row in rows if row[0] not in values]
@@ -276,8 +270,7 @@ def check_figure(workspace: Workspace, figure: str, redraw: bool = True) -> list
         if not redraw:
             return findings
         current = _metadata(workspace, data, figure)
-        renderer_keys = "matplotlib", "drawing"
-        same_renderer = all(metadata.get(key) == current[key] for key in renderer_keys)
+        same_renderer = metadata.get("matplotlib") == current["matplotlib"]
         checked = current if same_renderer else ("figure", "columns", "rows")
         changed = any(metadata.get(key) != current[key] for key in checked)
         if changed or not metadata.keys() <= current.keys():
@@ -317,7 +310,7 @@ def _metadata(workspace: Workspace, data: Table, figure: str) -> dict[str, Any]:
     import matplotlib
 
     metadata = {"figure": figure, "columns": list(data[0]), "rows": len(data[1])}
-    renderer = {"matplotlib": matplotlib.__version__, "drawing": DRAWING_VERSION}
+    renderer = {"matplotlib": matplotlib.__version__}
     return metadata | {"metric": _label_metric(workspace, figure)} | renderer
 
 

@@ -167,33 +167,17 @@ def require_fact(ledger: Facts, fact: str, suggest: bool = False) -> str:
     return fact
 
 
-def check_sources(
-    workspace: Workspace, sources: dict[str, str], ignored: str = ""
-) -> Iterator[str]:
-    """Yields a finding for each stored source that differs outside `ignored`."""
-    for name, text in sources.items():
-        stored = workspace.read_text(f"paper/{name}")
-        if re.sub(ignored, "", stored) != re.sub(ignored, "", text):
-            yield f"paper/{name} is not what the manuscript makes"
-
-
-def iter_texts(document: Document) -> Iterator[tuple[str, str]]:
-    """Yields (location, text) for every string in a document."""
-    yield "title", document["title"]
-    yield "abstract", document["abstract"]
-    for i, section in enumerate(document["sections"]):
-        yield f"sections[{i}].title", section["title"]
-        for j, block in enumerate(section["blocks"]):
-            location = f"sections[{i}].blocks[{j}]"
-            if "text" in block:
-                yield f"{location}.text", block["text"]
-            for k, item in enumerate(block.get("items", ())):
-                yield f"{location}.items[{k}]", item
-            if "caption" in block:
-                yield f"{location}.caption", block["caption"]
-            for k, row in enumerate([block.get("header", []), *block.get("rows", [])]):
-                for m, cell in enumerate(row):
-                    yield f"{location}.rows[{k}][{m}]", cell
+def _iter_texts(document: Document) -> Iterator[object]:
+    """Yields every value of a document that must be a string."""
+    yield document["title"]
+    yield document["abstract"]
+    for section in document["sections"]:
+        yield section["title"]
+        for block in section["blocks"]:
+            yield from (block[key] for key in ("text", "caption") if key in block)
+            yield from block.get("items", ())
+            for row in block.get("header", []), *block.get("rows", []):
+                yield from row
 
 
 def check_schema(document: object) -> None:
@@ -220,7 +204,7 @@ def check_schema(document: object) -> None:
                     r"[a-z][A-Za-z0-9_-]*", str(name)
                 ):
                     raise ToolError(f"sections[{i}].blocks[{j}]: no name {name!r}")
-    if not all(isinstance(text, str) for _, text in iter_texts(document)):
+    if not all(isinstance(text, str) for text in _iter_texts(document)):
         raise ToolError("a text of the document is no string")
 
 

@@ -202,14 +202,9 @@ def _draw_progress(axes: Any, rows: Sequence[Any]) -> None:
         if gain:
             off_scale = [n for n in scores if (first_score - scores[n]) / gain > 3]
 
-    line = {"where": "post", "color": _color(0), "label": "incumbent"}
-    if changes:
-        _draw_data_changes(axes, tries, changes, line)
-    else:
-        incumbents: list[Any] = [t.incumbent for t in tries]
-        off_scale = [n for n in off_scale if n not in incumbents]
-        best_scores = [scores.get(n, math.nan) for n in incumbents]
-        axes.step(range(len(tries)), best_scores, **line)
+    _draw_incumbent(axes, tries, changes)
+    incumbents = {t.incumbent for t in tries}
+    off_scale = [n for n in off_scale if n not in incumbents]
 
     on_scale = {n: score for n, score in scores.items() if n not in off_scale}
     _mark_scores(axes, tries, on_scale, kept)
@@ -266,13 +261,9 @@ def _mark_on_edge(
     mark("failed", failed, "x", color="0.55", ms=4)
 
 
-def _draw_data_changes(
-    axes: Any,
-    tries: Sequence[TryRow],
-    changes: Sequence[int],
-    line: dict[str, Any],
-) -> None:
+def _draw_incumbent(axes: Any, tries: Sequence[TryRow], changes: Sequence[int]) -> None:
     """Draws a separate line of the incumbent for each version of the data."""
+    line = {"where": "post", "color": _color(0), "label": "incumbent"}
     for start, stop in itertools.pairwise([0, *changes, len(tries)]):
         # An incumbent from before the change has no score on these data in the table.
         scores = {t.number: t.score for t in tries[start:stop] if t.score is not None}
@@ -301,7 +292,7 @@ def _draw_effects(fig: Any, rows: Sequence[Any], metric: str) -> None:
     """Draws a panel for each quantity, since a ratio and a difference share no axis."""
     panels: dict[str, list[Any]] = {}
     for row, label in zip(rows, short_labels([row[0] for row in rows]), strict=True):
-        quantity = row[6] if len(row) > 6 else "difference"  # as in released tables
+        quantity = row[6]
         if quantity == LOG_RATIO:
             label = label.replace("\N{MINUS SIGN}", "/")
         panels.setdefault(quantity, []).append((label, *row[2:5]))

@@ -11,8 +11,6 @@ from jaxlab.research.writeup import fonts
 from jaxlab.system.package import PACKAGE
 
 EVENT = "rendered"
-_OPTIONAL_FILES = "paper/latex.pdf", fonts.FOLDER
-"""Files that only some machines write."""
 
 
 @functools.cache
@@ -32,5 +30,6 @@ def withhold_hashes(context: Context, refs: Sequence[Ref]) -> tuple[Ref, ...]:
     if context.call == "closing":
         return tuple(refs)
     context.record(EVENT, refs=[ref.json() for ref in refs])
-    common = [ref for ref in refs if not ref.id.startswith(_OPTIONAL_FILES)]
+    # Only some machines write fonts.
+    common = [ref for ref in refs if not ref.id.startswith(fonts.FOLDER)]
     return tuple(dataclasses.replace(ref, sha256=None) for ref in common)

@@ -22,7 +22,6 @@ from typing import Any, NamedTuple
 from jaxlab.research.experimentation import preregistration
 from jaxlab.research.patching import sandbox
 from jaxlab.research.statistics import analysis, history
-from jaxlab.research.storage.journal import read_journal
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.types import Ref, ToolError
 from jaxlab.research.writeup import caveats, curves, plots, script_harness
@@ -87,7 +86,7 @@ def run_script(workspace: Workspace, name: str, inputs: Inputs) -> Output:
 def format_inputs(workspace: Workspace) -> Inputs:
     """Returns a script's files; raises `ToolError` if the earlier runs were edited."""
     files = {"runs.json": json.dumps(list_runs(workspace))}
-    options = read_journal(workspace.root / "journal.jsonl")[0].data["options"]
+    options = workspace.read_events()[0].data["options"]
     if sha256 := options.get("past_runs"):
         workspace.check(Ref("file", PAST_RUNS, sha256))
         files[PAST_RUNS] = workspace.read_text(PAST_RUNS)

@@ -8,7 +8,6 @@ from collections.abc import Callable
 from typing import Any
 
 from jaxlab.research.literature import related_work
-from jaxlab.research.patching import patch_report
 from jaxlab.research.statistics import analysis, history, row_scores
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import Plans, StoredPlan
@@ -259,7 +258,6 @@ def _protocol(
         ]
         text += f" {subject} these settings: {', '.join(settings)}."
     blocks = [{"text": text}, *tables.settings_table(plan, n, ledger)]
-    blocks += [{"text": p} for p in patch_report.patch_paragraphs(plan, n)]
     if plan["comparisons"]:
         rows = analysis.describe_rows(workspace, plan)
         blocks.append({"text": _describe_tests(plan, n, rows)})

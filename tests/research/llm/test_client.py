@@ -5,7 +5,6 @@ import json
 import os
 import re
 import time
-from datetime import UTC, datetime
 from email.utils import formatdate
 
 import pytest
@@ -136,7 +135,7 @@ def test_transient_errors_are_retried(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("form", ["seconds", "fraction", "date", "limits"])
+@pytest.mark.parametrize("form", ["seconds", "fraction", "date"])
 def test_retry_delay_is_honored(tmp_path, form):
     policy, available_at = policy_handler(POLICY), []
 
@@ -148,34 +147,15 @@ def test_retry_delay_is_honored(tmp_path, form):
             "seconds": {"Retry-After": "2"},
             "fraction": {"Retry-After": "1.3"},
             "date": {"Retry-After": formatdate(time.time() + 3, usegmt=True)},
-            "limits": {"x-ratelimit-reset-tokens": "1s300ms",
-                       "x-ratelimit-remaining-tokens": "0",
-                       "x-ratelimit-reset-requests": "2h",
-                       "x-ratelimit-remaining-requests": "9"},
         }[form])  # fmt: skip
 
     outcome, _ = run_with_server(tmp_path / "ws", answer, names="a", attempts=2)
     assert outcome.code == 0, outcome
 
 
-@pytest.mark.slow
-def test_rate_limit_headers_are_parsed():
-    now = time.time()
-    later = datetime.fromtimestamp(now + 60, UTC).isoformat()[:19] + "Z"
-    expected = {
-        "7.66s": 7.66,
-        "6m0s": 360,
-        "24": 24,
-        later: 60,
-        f"{(now + 60) * 1e3:.0f}": 60,
-        "soon": 0,
-    }
-    for text, seconds in expected.items():
-        headers = {"anthropic-ratelimit-requests-reset": text}
-        assert parse_retry_delay(headers) == pytest.approx(
-            seconds, abs=5 * (":" in text) + 2
-        )
-    assert parse_retry_delay({}) == parse_retry_delay({"retry-after": "-1"}) == 0
+def test_an_unusable_retry_after_is_no_delay():
+    for headers in {}, {"retry-after": "-1"}, {"retry-after": "soon"}:
+        assert parse_retry_delay(headers) == 0
 
 
 @pytest.mark.slow

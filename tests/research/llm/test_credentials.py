@@ -1,5 +1,6 @@
 """Tests which keys and account headers reach a server, with dummy keys on loopback."""
 
+import contextlib
 import inspect
 import json
 import os
@@ -67,9 +68,9 @@ def pop_variables(requests):
 def send_request(name, url=None, key_env=""):
     """Returns the failure of one request."""
     options = ModelOptions(name, url, key_env, allow_remote=True)
-    with client.backend_context(options, print) as backend:
+    with contextlib.closing(client.open_backend(options, print)) as backend:
         with pytest.raises(client.ModelFailure) as failure:
-            backend.request_turn([ModelRequest.user_text_prompt("Hi")], [], "", bool)
+            backend.request_turn([ModelRequest.user_text_prompt("Hi")], [], bool)
     return failure.value
 
 

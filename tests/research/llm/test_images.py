@@ -6,7 +6,6 @@ import shutil
 
 import pytest
 
-from jaxlab.research import pdf
 from jaxlab.research.llm import images
 from jaxlab.research.llm.client import ModelOptions
 from jaxlab.research.manager.driver import Settings
@@ -133,14 +132,6 @@ def test_look_renders_figures_and_rejects_other_files(tmp_path):
         ):
             with pytest.raises(ToolError, match=why):
                 images.look(context, path, page)
-
-
-def test_page_fill_ratio():
-    """The fill ratio serves text-only models; a footer does not count."""
-    import typst
-
-    source = '#set page(paper: "a4", footer: [x])\n#v(11cm) a #pagebreak() #v(1fr) b'
-    assert pdf.page_fill(typst.compile(source.encode())) == [0.51, 1.0]
 
 
 def test_agents_that_read_the_paper_can_view_it():

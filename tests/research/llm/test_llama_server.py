@@ -17,7 +17,6 @@ import pytest
 
 from benchmarks.training.support.llama_cpp import write_gguf
 from jaxlab import research
-from jaxlab.research import config_names
 from jaxlab.research.manager.registry import Registry
 from jaxlab.research.storage.journal import read_journal
 from tests.research.support.server import chat_completion, fake_server
@@ -113,7 +112,7 @@ def advance(
         if before:
             research.resume(folder, **options)
         else:
-            research.run(task, folder, options={config_names.OPTION: []}, **options)
+            research.run(task, folder, options={"shipped_configs": []}, **options)
     events = read_journal(journal)[len(before) :]
     return {a.kind: [e.data for e in events if e.kind == a.kind] for a in events}
 

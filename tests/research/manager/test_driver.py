@@ -266,8 +266,7 @@ def test_a_message_changes_what_runs(tmp_path):
     ack = next(e for e in events if e.kind == "ack" and e.data["message"] == id)
     run_d = next(e for e in events if e.kind == "run_start" and e.data["run"] == "d")
     assert ack.i < run_d.i and "train(" in ack.data["decision"]
-    answer = json.loads((folder / f"outbox/{id}.json").read_text())
-    assert answer["answers"][0].startswith("trainer read it and decided")
+    assert ack.data["decision"].startswith("trainer read it and decided")
     assert starts(folder) == {"a": 1, "b": 1, "d": 1}
 
 

@@ -1,7 +1,5 @@
 """Tests that users can talk to a study at any time, and remove any of its agents."""
 
-import json
-
 import pytest
 
 from jaxlab.errors import UserError
@@ -13,6 +11,7 @@ from jaxlab.research.manager.rule_model import (
     UserMessage,
 )
 from jaxlab.research.patching import sandbox
+from jaxlab.research.storage.journal import read_journal
 from jaxlab.research.study import resume, run, say, status
 from tests.research.support.client import run_with_server
 from tests.research.support.runs import (
@@ -53,7 +52,8 @@ def test_an_agents_words_reach_the_user(tmp_path):
         return replies.pop(0)
 
     assert run_with_server(folder, answer, gates=lambda ws, events: [])[0].code == 0
-    answers = json.loads((folder / f"outbox/{ids[0]}.json").read_text())["answers"]
+    acks = [e.data for e in read_journal(folder / "journal.jsonl") if e.kind == "ack"]
+    answers = [ack["decision"] for ack in acks if ack["message"] == ids[0]]
     assert answers[1:] == [
         "manager: Let me check.",
         "manager: It was noisy.",

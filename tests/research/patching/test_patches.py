@@ -7,7 +7,9 @@ import sys
 import pytest
 
 from jaxlab.research.experimentation import code_tools, preregistration, runner
-from jaxlab.research.patching import patch_report, patches, sandbox
+from jaxlab.research.manager import plan_summary
+from jaxlab.research.patching import patches, sandbox
+from jaxlab.research.review import checks
 from jaxlab.research.statistics import analysis
 from jaxlab.research.types import ToolError
 from jaxlab.research.writeup import facts
@@ -76,9 +78,12 @@ def test_arm_runs_the_patched_code(project):
         assert facts.compute(workspace, **change).value == WHY
         setting = {"arm": "as-is", "field": "patch"}
         assert facts.compute(workspace, n, "setting", setting).value == "none"
-        findings = [*patch_report.check_patches(workspace, plan, n)]
-        assert len(findings) == 2  # there is no paper yet
-        prompt = patch_report.format_for_approval(workspace, "run_plan", {"plan": n})
+        assert not [*checks.check_patches(workspace, plan)]
+        (diff,) = workspace.root.glob("patches/*.patch")
+        prompt = plan_summary.format_plan(context, n)
+        diff.write_text(f"{diff.read_text()}\n")
+        (finding,) = checks.check_patches(workspace, plan)
+        assert "was changed after it was tested" in finding
         assert "+    return x / 2 + seed / 10" in prompt
         assert not (workspace.root / "trees").exists()
     assert git_status(project) == before

@@ -137,7 +137,7 @@ def test_program_file_does_not_follow_symlinks(tmp_path):
     inside = tmp_path / "in"
     inside.mkdir()
     (tmp_path / "victim").write_text("whole")
-    (inside / launcher.PROGRAM).symlink_to(tmp_path / "victim")
+    (inside / "program.py").symlink_to(tmp_path / "victim")
     assert run("print(1)", inside).output == "1\n"
     assert (tmp_path / "victim").read_text() == "whole"
 

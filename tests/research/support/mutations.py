@@ -1,6 +1,6 @@
 """Random single edits of a finished study, for mutation-testing `verify`.
 
-Kinds: source (paper.json, main.typ, main.tex), pdf (a digit in the text of paper.pdf),
+Kinds: source (paper.json, main.typ), pdf (a digit in the text of paper.pdf),
 metrics (a digit of metrics.jsonl), outcome (a digit of a plan's metric there), fact (a
 field of the ledger), figure, result, plan, journal.
 """
@@ -28,7 +28,7 @@ def mutate(folder: Path, rng, kind: str | None = None) -> tuple[str, str]:
     if kind == "outcome":
         return kind, edit_outcome(folder, rng)
     paths = {
-        "source": ["paper/paper.json", "paper/main.typ", "paper/main.tex"],
+        "source": ["paper/paper.json", "paper/main.typ"],
         "metrics": sorted(folder.glob("runs/*/metrics.jsonl")),
         "figure": sorted(
             [*folder.glob("figures/*.csv"), *folder.glob("figures/*.svg")]

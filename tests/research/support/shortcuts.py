@@ -2,10 +2,7 @@
 
 import contextlib
 import functools
-import importlib
 import os
-import shutil
-from types import SimpleNamespace
 from unittest import mock
 
 import pytest
@@ -14,7 +11,7 @@ from jaxlab.research import pdf
 from jaxlab.research.experimentation import arms, fingerprint
 from jaxlab.research.patching.repository import BASE, Repository
 from jaxlab.research.storage import journal
-from jaxlab.research.writeup import build_pdf, figures
+from jaxlab.research.writeup import figures
 
 _FINGERPRINTS = {}
 
@@ -30,12 +27,6 @@ def cache_fingerprints():
         return _FINGERPRINTS[key]
 
     return mock.patch.object(arms, "code_fingerprint", code_fingerprint)
-
-
-def hide_tex():
-    """Returns a patch with which a paper is compiled by Typst only."""
-    without_programs = SimpleNamespace(**vars(shutil) | {"which": lambda name: None})
-    return mock.patch.object(build_pdf, "shutil", without_programs)
 
 
 def cache_images():
@@ -101,24 +92,19 @@ def cache_patched_trees():
     return mock.patch.object(Repository, "apply", apply_once)
 
 
-@pytest.fixture(scope="module", autouse=True)
-def take_shortcuts():
+@contextlib.contextmanager
+def all_shortcuts():
     with (
         cache_fingerprints(),
         cache_images(),
         cache_journal(),
         cache_patched_trees(),
         cache_pdf_text(),
-        hide_tex(),
     ):
         yield
 
 
-@pytest.fixture(scope="session")
-def plotting_bytecode():
-    """Imports what a script needs to plot, since the sandbox cannot store bytecode.
-
-    In a new environment, each script would otherwise compile all of it again.
-    """
-    for name in "pyplot", *(f"backends.backend_{x}" for x in ("agg", "pdf", "svg")):
-        importlib.import_module(f"matplotlib.{name}")
+@pytest.fixture(scope="module", autouse=True)
+def take_shortcuts():
+    with all_shortcuts():
+        yield

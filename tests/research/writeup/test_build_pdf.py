@@ -84,8 +84,8 @@ def test_the_config_that_the_trainer_saves_matches_its_plan(name):
 def test_finished_study_verifies(finished_study):
     report = verify.verify(finished_study)
     assert report.findings == ()
-    kinds = report.json()["numbers"]
-    assert kinds["fact"] > 30 and "none" not in kinds
+    _, spans = build_pdf.compile_typst(Workspace(finished_study))
+    assert len(spans) > 30, "so many printed values were compared with their facts"
     assert report.runs == 8
 
 
@@ -140,17 +140,6 @@ def test_pdf_numbers_match_an_independent_computation(finished_study):
     for arm in "ab":
         assert f"{finals[arm].mean():.4f}" in text
         assert f"{finals[arm].std(ddof=1):.2g}" in text
-
-
-@pytest.mark.slow
-@pytest.mark.requires("pdflatex")
-def test_latex_compiles_with_the_same_facts(finished_study):
-    workspace = Workspace(finished_study)
-    body, order = build_pdf.compile_latex(workspace)
-    _, spans = build_pdf.compile_typst(workspace)
-    assert body.startswith(b"%PDF")
-    assert b"/CreationDate (D:1970" in body
-    assert order == [span.id for span in spans if span.kind == "fact"]
 
 
 @pytest.mark.slow
@@ -398,13 +387,13 @@ def test_run_ids_depend_on_config_code_and_data():
 
 
 @pytest.mark.slow
-def test_numbers_are_traced_by_position():
-    """Equal digits are traced to a fact only inside its span."""
+def test_a_fact_is_found_by_position():
+    """Equal digits belong to a fact only inside its span."""
     span = pdf.Span("fact", "a", (1, 100.0, 50.0), (1, 100.0, 70.0))
     inside = [pdf.Char(1, 100.0, 50.0 + 5 * i, c) for i, c in enumerate("3.1")]
     outside = [pdf.Char(1, 120.0, 50.0 + 5 * i, c) for i, c in enumerate("3.1")]
-    numbers = pdf.trace_numbers([*inside, *outside], [span])
-    assert [(n.text, n.kind) for n in numbers] == [("3.1", "fact"), ("3.1", "")]
+    assert pdf.span_texts([span], [*inside, *outside]) == ["3.1"]
+    assert pdf.span_texts([span], outside) == [""]
     assert pdf.first_difference(inside, inside) is None
     moved = [inside[0]._replace(text="8"), *inside[1:]]
     assert "8.1" in (pdf.first_difference(moved, inside) or "")

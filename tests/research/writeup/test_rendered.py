@@ -90,7 +90,7 @@ def make_rules(config):
 
 def test_verify_has_the_hashes_that_the_model_lacks(tmp_path):
     with study(tmp_path) as context:
-        paths = "figures/a.svg", "paper/latex.pdf"
+        paths = "figures/a.svg", "paper/fonts/0.otf"
         refs = [context.workspace.write_text(path, "one") for path in paths]
         (shown,) = rendered.withhold_hashes(context, refs)
     assert (shown.id, shown.sha256) == ("figures/a.svg", None)

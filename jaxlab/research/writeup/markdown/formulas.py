@@ -10,7 +10,6 @@ from typing import Any
 
 from jaxlab.research.types import ToolError
 from jaxlab.research.writeup.claim_lint import PLACEHOLDER
-from jaxlab.research.writeup.typeset import quote
 
 _ACCENTS = {"^": "hat", "~": "tilde", "¯": "macron", "―": "overline", "→": "arrow"}
 _ACCENTS |= {"˙": "dot", "¨": "dot.double", "⏞": "overbrace", "⏟": "underbrace"}
@@ -30,6 +29,12 @@ _REWRITES = (
 )
 """Forms that latex2mathml lacks, or for which it numbers the lines."""
 _SLOT = 0xE000  # private-use characters stand in for placeholders
+
+
+def quote(text: str) -> str:
+    """Quotes text as a Typst string literal, in which nothing is markup."""
+    escaped = text.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n")
+    return f'"{escaped}"'
 
 
 def to_typst(tex: str, render_placeholder: Callable[[str], str]) -> str:

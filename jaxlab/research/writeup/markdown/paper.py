@@ -1,5 +1,6 @@
 """Lints a study's manuscript, and renders and checks its sources."""
 
+import re
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -7,21 +8,20 @@ from jaxlab.research.literature import library
 from jaxlab.research.statistics import history
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.types import Ref
-from jaxlab.research.writeup import (
-    caveats,
-    facts,
-    figures,
-    fonts,
-    manuscript,
-)
+from jaxlab.research.writeup import caveats, facts, figures, fonts
 from jaxlab.research.writeup.manuscript import BUILD_INFO_PATH, load_manuscript
 from jaxlab.research.writeup.markdown import appendix, lint, render, supplement, syntax
 from jaxlab.system.package import installed_versions
 
 
+def parse_manuscript(workspace: Workspace) -> list[syntax.Part]:
+    """Returns the parts of the stored manuscript."""
+    return syntax.parse_document(load_manuscript(workspace))
+
+
 def lint_manuscript(workspace: Workspace) -> list[str]:
     """Returns the manuscript's lint findings; see `markdown.lint`."""
-    return lint_markdown(workspace, syntax.parse_document(load_manuscript(workspace)))
+    return lint_markdown(workspace, parse_manuscript(workspace))
 
 
 def lint_markdown(
@@ -52,9 +52,7 @@ def lint_markdown(
     stored = library.citable_entries(workspace)
     entries = {key: entry.bibtex for key, entry in stored.items()}
     entries |= dict.fromkeys(new_keys, new_bibtex)
-    cited = None
-    if workspace.format.rejects_typed_citations:
-        cited = {k: entries.get(k, "") for k in syntax.placeholders(parts, "cite")}
+    cited = {k: entries.get(k, "") for k in syntax.placeholders(parts, "cite")}
     findings = [*retracted, *lint.lint(parts, ledger, entries, available, cited)]
     # The ledger above is up to date.
     remedy = "`facts` lists the claims and facts that exist"
@@ -63,8 +61,7 @@ def lint_markdown(
 
 def list_shown_figures(workspace: Workspace) -> list[str]:
     """Returns the figures that the manuscript shows."""
-    parts = syntax.parse_document(load_manuscript(workspace))
-    return syntax.list_floats(parts)["figure"]
+    return syntax.list_floats(parse_manuscript(workspace))["figure"]
 
 
 def included_figures(workspace: Workspace) -> list[str]:
@@ -80,21 +77,19 @@ def _parse_supplement(workspace: Workspace) -> syntax.Part:
 
 
 def render_sources(workspace: Workspace, build: dict[str, Any]) -> dict[str, str]:
-    """Returns the compilers' input files; `missing` characters print as code points."""
+    """Returns the compiler's input files; `missing` characters print as code points."""
     footer = build["footer"]
     missing = build.get("missing", "")
     workspace = facts.cache_workspace(workspace)
     ledger = facts.load_ledger(workspace)
-    parts = syntax.parse_document(load_manuscript(workspace))
+    parts = parse_manuscript(workspace)
     generated = syntax.parse(appendix.format_appendix(workspace, ledger))
-    paper = parts, generated, ledger, footer, missing
     heading = [syntax.parse("# Supplement"), syntax.parse("")]
-    record = heading, _parse_supplement(workspace), ledger, footer, missing
+    record = _parse_supplement(workspace)
     keys = syntax.placeholders(parts, "cite")
     return {
-        "main.typ": render.render(*paper),
-        "main.tex": render.render(*paper, latex=True),
-        "supplement.typ": render.render(*record),
+        "main.typ": render.render(parts, generated, ledger, footer, missing),
+        "supplement.typ": render.render(heading, record, ledger, footer, missing),
         "refs.bib": library.format_bibliography(workspace, keys),
     }
 
@@ -103,7 +98,7 @@ def prepare_build(
     workspace: Workspace, footer: str
 ) -> tuple[dict[str, Any], list[Ref]]:
     """Updates a paper's facts, figures and fonts; returns its settings and files."""
-    parts = syntax.parse_document(load_manuscript(workspace))
+    parts = parse_manuscript(workspace)
     ledger = facts.refresh_facts(workspace, syntax.placeholders(parts, "fact"))
     refs = [facts.write_ledger(workspace, ledger)]
     cached = facts.CachedWorkspace(workspace)  # after the ledger was written
@@ -131,19 +126,8 @@ def check_text(workspace: Workspace) -> Iterator[str]:
         yield f"plan {later[0]} came after the paper; write the paper again"
         return
     build = workspace.read_json(BUILD_INFO_PATH)
-    sources = render_sources(workspace, build)
     ignored = "" if build["formulas"] == formula_version() else render.FORMULA
-    yield from manuscript.check_sources(workspace, sources, ignored)
-
-
-def check_claims(workspace: Workspace) -> Iterator[str]:
-    """Yields the comparisons that no evidence supports."""
-    yield from (x for x in lint_manuscript(workspace) if " is said" in x)
-
-
-def check_citations(workspace: Workspace) -> Iterator[str]:
-    """Yields the citations that the stored bibliography lacks."""
-    stored = library.citable_entries(workspace)
-    parts = syntax.parse_document(load_manuscript(workspace))
-    for key in (k for k in syntax.placeholders(parts, "cite") if k not in stored):
-        yield f"{key!r} is not in the stored bibliography"
+    for name, text in render_sources(workspace, build).items():
+        stored = workspace.read_text(f"paper/{name}")
+        if re.sub(ignored, "", stored) != re.sub(ignored, "", text):
+            yield f"paper/{name} is not what the manuscript makes"

@@ -9,7 +9,7 @@ from jaxlab.research.experimentation.command_lines import format_value
 from jaxlab.research.experimentation.written_program import FROZEN_FILES
 from jaxlab.research.patching import patches
 from jaxlab.research.statistics import attempts, history
-from jaxlab.research.storage.journal import Event, read_journal
+from jaxlab.research.storage.journal import Event
 from jaxlab.research.storage.state import fold_events
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.writeup import caveats
@@ -52,7 +52,7 @@ def _format_command(
 
 
 def _describe_written(workspace: Workspace) -> Iterator[str]:
-    events = read_journal(workspace.root / "journal.jsonl")
+    events = workspace.read_events()
     versions = [event for event in events if event.kind == "program"]
     if versions:
         yield _credit_author(events, versions)

@@ -1,26 +1,27 @@
-"""Renders a Markdown paper as Typst source and as LaTeX.
+"""Renders a Markdown paper as Typst source.
 
-Text is always quoted or escaped. Measured values are spans (see `typeset`) and are
-printed in color.
+Text is always quoted. Measured values are printed in color, and Typst reports where
+each of them starts and ends; see `pdf.Span`.
 """
 
 import re
 from collections.abc import Iterable
 from typing import Any
 
-from jaxlab.research.writeup import facts, fonts, manuscript, typeset
-from jaxlab.research.writeup.claim_lint import PLACEHOLDER
+from jaxlab.research.writeup import facts, fonts, manuscript
 from jaxlab.research.writeup.markdown import formulas, syntax
-from jaxlab.research.writeup.typeset import escape_latex, quote
+from jaxlab.research.writeup.markdown.formulas import quote
 
 FORMULA = r"/\*<\*/.*?/\*>\*/"
 """Matches a formula in Typst source, whose form depends on latex2mathml's version."""
 
-_TYPST_PREAMBLE = """\
+_PREAMBLE = """\
+#let mark(..what) = box(width: 0pt)[#metadata(what.pos())<span>]
+#let span(kind, id, body) = box(mark(kind, id, "start") + body + mark(kind, id, "end"))
 #set page(paper: "a4", margin: (x: 2.6cm, top: 2.4cm, bottom: 2.6cm), footer: context {
   set text(8pt)
   [#FOOTER #h(1fr)]
-  span("page", "", counter(page).display("1"))
+  counter(page).display("1")
 })
 #set text(font: "Libertinus Serif", size: 10pt, lang: "en", hyphenate: false)
 #set par(justify: true, leading: 0.6em, spacing: 0.95em)
@@ -38,76 +39,57 @@ _TYPST_PREAMBLE = """\
 #let apart(..edges, body) = block(width: 100%, ..edges, body)
 #let caption(body) = pad(x: 1cm, align(center, box(align(left, text(9pt, body)))))
 """
-_LATEX_PREAMBLE = r"""\usepackage{amsmath,amssymb,longtable,color}
-\newcommand{\jlvalue}[2]{\textcolor[rgb]{0.08,0.31,0.55}{\jlfact{#1}{#2}}}
-\begin{document}"""
-
-# Typst and LaTeX by element; `@` stands for its content.
-_FORMS = {
-    "strong": ("#strong[@]", r"\textbf{@}"),
-    "em": ("#emph[@]", r"\emph{@}"),
-    "s": ("#strike[@]", "[@]"),
-    "hardbreak": ("#linebreak()", r"\newline "),
-    "hr": ("#line(length: 100%, stroke: 0.5pt)", r"\noindent\hrulefill"),
-    "blockquote": ("#quote(block: true)[@]", r"\begin{quote}@\end{quote}"),
-    "bullet_list": ("#list(tight: false, @)", r"\begin{itemize}@\end{itemize}"),
-    "ordered_list": ("#enum(tight: false, @)", r"\begin{enumerate}@\end{enumerate}"),
-    "list_item": ("[@],", r"\item{} @"),
-    "title": (
-        '#align(center)[#set par(justify: false);#text(16pt, weight: "bold")[@]]',
-        r"\begin{center}\Large\bfseries @\end{center}",
-    ),
-    "byline": ("#align(center)[@]", r"\begin{center}@\end{center}"),
-    "abstract": (
-        "#pad(x: 1.2cm, y: 0.6em)[*Abstract.* @]",
-        r"\begin{abstract}@\end{abstract}",
-    ),
-    "section": ("#heading(level: 1)[@]", r"\section*{@}"),
-    "subsection": ("#heading(level: 2, text(10pt)[@])", r"\subsection*{@}"),
-    "caption": ("#caption[@]", r"\begin{center}\small @\end{center}"),
-    "keep": ("#keep[@]", "@"),
-    # At the top of a page, a figure could precede the title or its own section.
-    "figure": ("#place(bottom + center, float: true, clearance: 1.8em)[@]", "@"),
-    "flush": ("#place.flush()", ""),
-    "upper": ("#apart(above: 1.8em, sticky: true)[@]", "@"),
-    "lower": ("#apart(below: 1.8em)[@]", "@"),
-    "cite": ('#span("cite", "@", cite(label("@")))', r"\cite{@}"),
-    "image": (
-        '#image("../figures/@.svg", width: 100%)',
-        r"\noindent\includegraphics[width=\linewidth]{../figures/@.pdf}\par",
-    ),
-    "references": (
-        '#bibliography("refs.bib", title: "References", style: "ieee")',
-        r"\bibliographystyle{plain}\bibliography{refs}",
-    ),
-}
-_LATEX_PUNCTUATION = str.maketrans(
-    {"‘": "`", "’": "'", "“": "``", "”": "''", "–": "--", "—": "---", "…": "..."}
+_SPAN_QUERY = (
+    "#place[#context [#metadata(query(<span>).map(m => (m.value, "
+    "m.location().position())))<spans>]]"
 )
+
+# The source of each element; `@` stands for its content.
+_FORMS = {
+    "strong": "#strong[@]",
+    "em": "#emph[@]",
+    "s": "#strike[@]",
+    "hardbreak": "#linebreak()",
+    "hr": "#line(length: 100%, stroke: 0.5pt)",
+    "blockquote": "#quote(block: true)[@]",
+    "bullet_list": "#list(tight: false, @)",
+    "ordered_list": "#enum(tight: false, @)",
+    "list_item": "[@],",
+    "title": '#align(center)[#set par(justify: false);#text(16pt, weight: "bold")[@]]',
+    "byline": "#align(center)[@]",
+    "abstract": "#pad(x: 1.2cm, y: 0.6em)[*Abstract.* @]",
+    "section": "#heading(level: 1)[@]",
+    "subsection": "#heading(level: 2, text(10pt)[@])",
+    "caption": "#caption[@]",
+    "keep": "#keep[@]",
+    # At the top of a page, a figure could precede the title or its own section.
+    "figure": "#place(bottom + center, float: true, clearance: 1.8em)[@]",
+    "flush": "#place.flush()",
+    "upper": "#apart(above: 1.8em, sticky: true)[@]",
+    "lower": "#apart(below: 1.8em)[@]",
+    "cite": '#box(cite(label("@")))',
+    "image": '#image("../figures/@.svg", width: 100%)',
+    "references": '#bibliography("refs.bib", title: "References", style: "ieee")',
+}
 _SHORT = 700
 """A paragraph of fewer characters is not split across pages."""
 
 
 class _Writer:
-    """Renders syntax trees as Typst, or with `latex` as LaTeX."""
+    """Renders syntax trees as Typst."""
 
-    def __init__(
-        self, parts: list[syntax.Part], ledger: manuscript.Facts, latex: bool
-    ) -> None:
+    def __init__(self, parts: list[syntax.Part], ledger: manuscript.Facts) -> None:
         self.ledger = ledger
-        self.latex = latex
         self.floats = syntax.list_floats(parts)
         self.counts = {"figure": 0, "table": 0}
         self.pending: list[Any] = []  # images, which follow their paragraph
         self.printed = ""  # the text of the current paragraph so far
 
     def form(self, name: str, content: str = "") -> str:
-        return _FORMS[name][self.latex].replace("@", content)
+        return _FORMS[name].replace("@", content)
 
     def text(self, text: str) -> str:
         self.printed += text
-        if self.latex:
-            return escape_latex(text.translate(_LATEX_PUNCTUATION))
         long_words = re.compile(r"\S{24,}")  # such as arms' names; they may wrap
         breakable = long_words.sub(_mark_breaks, re.sub(r"[ \t\r\n\0]+", " ", text))
         return "#box()".join(f"#{quote(piece)}" for piece in breakable.split("\0"))
@@ -118,8 +100,6 @@ class _Writer:
         if isinstance(fact["value"], str):
             return self.text(text)
         self.printed += text
-        if self.latex:
-            return rf"\jlvalue{{\detokenize{{{name}}}}}{{{escape_latex(text)}}}"
         return f"#fact({quote(f'{name}:{fmt}' if fmt else name)}, {quote(text)})"
 
     def placeholder(self, source: str) -> str:
@@ -137,26 +117,16 @@ class _Writer:
         return "".join(render[kind](value) for kind, value in (first, *rest))
 
     def math(self, node: Any) -> str:
-        tex = node.content.strip()
-        inline = node.type == "math_inline"
         self.printed += "x"
-        if not self.latex:
-            body = formulas.to_typst(tex, self.placeholder)
-            return f"/*<*/${body}$/*>*/" if inline else f"/*<*/$ {body} $/*>*/"
-        tex = PLACEHOLDER.sub(lambda m: rf"\text{{{self.placeholder(m[0])}}}", tex)
-        if re.match(r"\\begin\{(align|equation|gather)\*?\}", tex):
-            return tex
-        return f"${tex}$" if inline else rf"\[{tex}\]"
+        body = formulas.to_typst(node.content.strip(), self.placeholder)
+        if node.type == "math_inline":
+            return f"/*<*/${body}$/*>*/"
+        return f"/*<*/$ {body} $/*>*/"
 
     def code(self, node: Any) -> str:
         code = node.content.rstrip("\n")
-        inline = node.type == "code_inline"
         self.printed += "x"
-        if self.latex:
-            lines = [escape_latex(x).replace(" ", "\\ ") for x in code.split("\n")]
-            body = "\\newline\n".join(rf"\texttt{{\mbox{{}}{x}}}" for x in lines)
-            return body if inline else rf"{{\noindent\footnotesize {body}\par}}"
-        if inline:
+        if node.type == "code_inline":
             return f"#raw({quote(code)})"
         language = quote("".join(node.info.split()[:1]) or "txt")
         block = f"#raw(block: true, lang: {language}, {quote(code)})"
@@ -179,10 +149,10 @@ class _Writer:
             case "image":
                 self.pending.append(node)
                 return ""
-            case "link" if not self.latex:
+            case "link":
                 target = quote(node.attrs["href"] or "#")
                 return f"#link({target})[{self.inline(node.children)}]"
-            case "link" | "inline":
+            case "inline":
                 return self.inline(node.children)
             case kind if kind in syntax.MATH:
                 return self.math(node)
@@ -207,7 +177,7 @@ class _Writer:
                 rendered.append(
                     self.form("figure", figure + self.caption("figure", image))
                 )
-        return typeset.BREAK.join(filter(None, rendered))
+        return "\n\n".join(filter(None, rendered))
 
     def block(self, node: Any) -> str:
         if match := syntax.match_caption(node):
@@ -227,7 +197,7 @@ class _Writer:
                 return self.code(node)
             case "table":
                 return self.table(node)
-            case "ordered_list" if not self.latex and "start" in node.attrs:
+            case "ordered_list" if "start" in node.attrs:
                 items = self.blocks(node)
                 return self.form(node.type, f"start: {node.attrs['start']}, {items}")
             case kind if kind in syntax.MATH:
@@ -240,13 +210,11 @@ class _Writer:
         body = []
         for row in rows[1:]:
             body.append([self.line(cell) for cell in row])
-        if self.latex:
-            return _format_latex_table(head, body)
 
         # markdown-it gives a column's alignment as a style such as "text-align:right".
         styles = [cell.attrs.get("style", ":left") for cell in rows[0]]
         aligns = [style.partition(":")[2] for style in styles]
-        table = _format_typst_table(head, body, aligns)
+        table = _format_table(head, body, aligns)
         if len(rows) < 12:  # a short table is not split across pages
             table = self.form("keep", table)
         # The gap goes on the side that has no caption.
@@ -266,14 +234,13 @@ def render(
     ledger: manuscript.Facts,
     footer: str,
     missing: str = "",
-    latex: bool = False,
 ) -> str:
     """Returns the source of a paper without lint findings, to be compiled in `paper/`.
 
     `parts` are those of `syntax.parse_document`. The characters in `missing` are
     printed as code points.
     """
-    writer = _Writer([*parts, appendix], ledger, latex)
+    writer = _Writer([*parts, appendix], ledger)
     title, *byline = parts[0].tree.children
     rows = [writer.form("title", writer.line(title))]
     plain_title = writer.printed
@@ -287,35 +254,15 @@ def render(
     if syntax.placeholders(parts, "cite"):
         rows.append(writer.form("references"))
     rows.append(writer.blocks(appendix.tree))
-    if latex:
-        head = typeset.LATEX_PREAMBLE + _LATEX_PREAMBLE
-        tail = rf"\noindent\footnotesize {escape_latex(footer)}" + "\n\\end{document}"
-    else:
-        head = typeset.SPAN_MACROS.replace("TITLE", quote(plain_title))
-        head += _TYPST_PREAMBLE.replace("FOOTER", quote(footer))
-        head += "".join(
-            f'#show "\\u{{{ord(c):x}}}": "{fonts.format_code_point(c)}"\n'
-            for c in missing
-        )
-        tail = f"#place[{typeset.SPAN_QUERY}]"
-    return typeset.BREAK.join([head, *rows, tail]) + "\n"
+
+    head = f"#set document(title: {quote(plain_title)}, date: none)\n"
+    head += _PREAMBLE.replace("FOOTER", quote(footer))
+    for char in missing:
+        head += f'#show "\\u{{{ord(char):x}}}": "{fonts.format_code_point(char)}"\n'
+    return "\n\n".join([head, *rows, _SPAN_QUERY]) + "\n"
 
 
-def _format_latex_table(head: list[str], body: list[list[str]]) -> str:
-    def format_row(cells: list[str]) -> str:
-        # Without the braces, the `\\` before would take a leading `[` as its option.
-        return "{}" + " & ".join(cells) + " \\\\\n"
-
-    width = 0.8 / len(head)
-    columns = rf"p{{{width:.2f}\linewidth}}" * len(head)
-    rows = "".join(format_row(row) for row in body)
-    content = f"\\hline\n{format_row(head)}\\hline\n{rows}\\hline"
-    return rf"{{\small\begin{{longtable}}{{{columns}}}{content}\end{{longtable}}}}"
-
-
-def _format_typst_table(
-    head: list[str], body: list[list[str]], aligns: list[str]
-) -> str:
+def _format_table(head: list[str], body: list[list[str]], aligns: list[str]) -> str:
     def format_row(cells: list[str]) -> str:
         return "".join(f"[{cell}], " for cell in cells)
 

@@ -8,7 +8,6 @@ from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
 from jaxlab.research.statistics import analysis, attempts, grouped, history, row_scores
-from jaxlab.research.storage.journal import read_journal
 from jaxlab.research.storage.state import find_denials
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import Plans
@@ -82,7 +81,7 @@ def _format_settings(settings: Mapping[str, Any]) -> str:
 
 def _attempts_table(tries: list[attempts.Attempt], ledger: Facts) -> list[str]:
     is_timed = any(attempt.step_seconds for attempt in tries)
-    lineage = descriptions.trace_lineages(tries)[tries[-1].n]
+    lineage = attempts.list_lineage(tries, tries[-1].n)
     rows = []
     for attempt in tries:
         parent = "" if attempt.parent is None else attempts.arm_name(attempt.parent)
@@ -98,7 +97,7 @@ def _attempts_table(tries: list[attempts.Attempt], ledger: Facts) -> list[str]:
         ]
         if is_timed:
             row.append(f"{attempt.step_seconds:#.3g}" if attempt.step_seconds else "–")
-        row.append(_format_outcome(attempt, attempt.n in lineage))
+        row.append(_format_outcome(attempt, attempt in lineage))
         rows.append(row)
 
     metric = f"{{fact:p{tries[0].plan}.plan.metric}}"
@@ -174,7 +173,7 @@ def _arms_table(
     all_plans = history.load_plans(workspace)
     metrics = list(dict.fromkeys(escape(plan["metric"]) for plan in plans.values()))
     withdrawn = caveats.read_retractions(workspace).by_plan
-    events = read_journal(workspace.root / "journal.jsonl")
+    events = workspace.read_events()
     denied = descriptions.find_denied_plans(events)
     denied_later = find_denials(events) - denied
     rows = []
@@ -258,7 +257,7 @@ def _describe_row_limits(rows: row_scores.Record, alpha: float) -> Iterator[str]
 
 def describe_data_changes(workspace: Workspace) -> Iterator[str]:
     """Yields a paragraph for each change that makes scores incomparable."""
-    events = read_journal(workspace.root / "journal.jsonl")
+    events = workspace.read_events()
     changes = {e.data["n"]: e.data for e in events if e.kind == "data_change"}
     for n, change in changes.items():
         what = change.get("what", "data")
