@@ -300,7 +300,6 @@ def test_only_loaders_import_a_computed_name():
         "jaxlab.cli",
         "jaxlab.config_json",
         "jaxlab.health.supervisor.node.in_worker.jaxlab_standby",
-        "jaxlab.research.experimentation.fork_server",
         "jaxlab.research.manager.registry",
         "jaxlab.rl.envs.bridge.server",
         "jaxlab.rl.envs.web.adapters",

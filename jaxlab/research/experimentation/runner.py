@@ -11,7 +11,6 @@ import json
 import os
 import platform
 import shutil
-import subprocess
 import sys
 import time
 from collections.abc import Sequence
@@ -24,7 +23,6 @@ from jaxlab.research import memory
 from jaxlab.research.experimentation import (
     arms,
     environment,
-    fork_server,
     input_hashes,
     preregistration,
     program_commands,
@@ -34,7 +32,6 @@ from jaxlab.research.experimentation import (
     snapshots,
     worker,
 )
-from jaxlab.research.experimentation.fingerprint import CHECKOUT
 from jaxlab.research.patching import patches
 from jaxlab.research.statistics import analysis, hypothesis_tests
 from jaxlab.research.storage.journal import hash_json
@@ -43,12 +40,10 @@ from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import StoredPlan
 from jaxlab.research.tool import Context, Result, tool
 from jaxlab.research.types import Held, Stopped, ToolError
-from jaxlab.system import logs, package, process
+from jaxlab.system import logs, process
 
 logger = logs.get_logger(__name__)
 POLL_SECONDS = 0.05  # seconds between polls of the workers
-FORK_THRESHOLD = 2
-"""With more new runs than this, they are started through the fork server."""
 
 
 @runtime_checkable
@@ -74,51 +69,14 @@ class LocalExecutor:
     def __init__(self, options: dict[str, Any] | None = None) -> None:
         self._env = environment.run_environment(options)
         self._started: dict[Path, process.Process] = {}
-        self._fork_server: subprocess.Popen[str] | None = None
-        self.sharing = False
-        """Whether to start runs through the fork server."""
 
     def start(self, folder: Path) -> None:
         """Starts the run's worker."""
-        command = json.loads((folder / "spec.json").read_text())["command"]
-        if self.sharing and fork_server.can_fork(command):
-            return self._fork(folder)
         command = [sys.executable, "-I", "-S", worker.__file__, str(folder)]
         launched = process.launch(command, folder / "worker.log", folder, self._env)
         # The worker writes this too, but the driver may die before it does.
         worker.write_process_file(folder, launched.pid, launched.started)
         self._started[folder] = launched
-
-    def close(self) -> None:
-        """Stops the fork server; its runs continue."""
-        if self._fork_server is not None and self._fork_server.stdin is not None:
-            with contextlib.suppress(OSError):
-                self._fork_server.stdin.close()
-            try:
-                self._fork_server.wait(1.0)
-            except subprocess.TimeoutExpired:  # it is still importing
-                self._fork_server.kill()
-                self._fork_server.wait()
-        self._fork_server = None
-
-    def _fork(self, folder: Path) -> None:
-        """Requests a forked worker; the server's pid stands in until it has started."""
-        if self._fork_server is None or self._fork_server.poll() is not None:
-            self._fork_server = subprocess.Popen(
-                [*package.jaxlab_command()[:-1], *fork_server.PROGRAM],
-                stdin=subprocess.PIPE,
-                stdout=subprocess.DEVNULL,
-                stderr=subprocess.DEVNULL,
-                cwd=CHECKOUT,
-                env=self._env,
-                start_new_session=True,
-                text=True,
-            )
-        server = self._fork_server
-        requests = self._fork_server.stdin
-        worker.write_process_file(folder, server.pid, process.read_state(server.pid)[1])
-        with contextlib.suppress(OSError):  # the server died; the run will be retried
-            print(folder, file=requests, flush=True)
 
     def running(self, folder: Path) -> bool:
         """Returns whether the run's worker is alive."""
@@ -307,9 +265,6 @@ def run_all(
     max_active = max_concurrent_runs(context.options)
     unfinished = {item[2]: item for item in wanted}
     active: list[str] = []
-    new = [r for r in unfinished if analysis.read_result(context.workspace, r) is None]
-    if isinstance(backend, LocalExecutor):
-        backend.sharing = len(new) > FORK_THRESHOLD
     try:
         while True:
             previous = active
@@ -343,9 +298,6 @@ def run_all(
             _cancel(context, backend, run)
         patches.remove_trees(context.workspace)
         raise
-    finally:
-        if isinstance(backend, LocalExecutor):
-            backend.close()
 
 
 def _review_run(

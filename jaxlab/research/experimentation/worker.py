@@ -35,9 +35,8 @@ import sys
 import time
 import types
 import urllib.parse
-from collections.abc import Callable
 from pathlib import Path
-from typing import Any, BinaryIO, NamedTuple, Protocol, runtime_checkable
+from typing import Any, NamedTuple
 
 if __name__ == "__main__":
     # Empty packages stand in for jaxlab's, whose `__init__.py` may need site packages.
@@ -56,32 +55,6 @@ from jaxlab.research.patching import file_versions
 GRACE_SECONDS = 10.0  # seconds between SIGTERM, on which a trainer saves, and SIGKILL
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
-
-
-@runtime_checkable
-class _Child(Protocol):
-    pid: int
-
-    def wait(self, timeout: float | None = None) -> int: ...
-    def terminate(self) -> None: ...
-    def kill(self) -> None: ...
-
-
-def start(
-    command: list[str], cwd: str, log: BinaryIO, before: Callable[[], object]
-) -> subprocess.Popen:
-    """Starts a program with its output in `log`; `before` runs in the child first."""
-    return subprocess.Popen(
-        command,
-        cwd=cwd,
-        stdin=subprocess.DEVNULL,
-        stdout=log,
-        stderr=subprocess.STDOUT,
-        preexec_fn=before,
-    )
-
-
-_start_process = start
 
 
 class _StageResult(NamedTuple):
@@ -107,14 +80,21 @@ class _StageRunner:
         self._started = time.monotonic()
         self._copied_bytes = _disk_usage(folder / "tree")  # the run did not write these
 
-    def run(self, stage: dict[str, Any], start: Callable[..., Any]) -> _StageResult:
+    def run(self, stage: dict[str, Any]) -> _StageResult:
         """Runs the `command` of `stage`, and then ends all processes that it left."""
         os.environ["PWD"] = stage["cwd"]
         apply_limits = functools.partial(_apply_limits, self._limits)
         try:
             with open(self._folder / "stdout.log", "ab") as log:
                 log_offset = log.tell()
-                child = start(stage["command"], stage["cwd"], log, apply_limits)
+                child = subprocess.Popen(
+                    stage["command"],
+                    cwd=stage["cwd"],
+                    stdin=subprocess.DEVNULL,
+                    stdout=log,
+                    stderr=subprocess.STDOUT,
+                    preexec_fn=apply_limits,
+                )
                 verdict = self._watch(child)
                 rc = _terminate_all(child)
                 return _StageResult(rc=rc, verdict=verdict, log_offset=log_offset)
@@ -122,7 +102,7 @@ class _StageRunner:
             verdict = "failed", f"cannot start: {error}"
             return _StageResult(rc=127, verdict=verdict, log_offset=0)
 
-    def _watch(self, child: _Child) -> tuple[str, str] | None:
+    def _watch(self, child: subprocess.Popen) -> tuple[str, str] | None:
         """Waits for the child's exit, a signal, or an exceeded limit's verdict."""
         interval = 0.01  # short at first, so that a brief run is also measured
         while _wait(child, interval) is None and not self._signals:
@@ -140,8 +120,8 @@ class _StageRunner:
         return None
 
 
-def main(folder: Path, start: Callable[..., Any] = start) -> None:
-    """Runs the command in `spec.json` with `start`, and writes `result.json`.
+def main(folder: Path) -> None:
+    """Runs the command in `spec.json`, and writes `result.json`.
 
     Returns at once if another worker holds the folder's lock.
     """
@@ -169,7 +149,7 @@ def main(folder: Path, start: Callable[..., Any] = start) -> None:
 
     if "score" not in spec:
         _replace_unchanged(replaced, originals)
-    stage = runner.run(spec, start)
+    stage = runner.run(spec)
     # Read before scoring, which replaces the program's own metrics.
     if reads and reads["metric"]:
         extra["budget"] = _read_budget(folder, spec)
@@ -180,8 +160,7 @@ def main(folder: Path, start: Callable[..., Any] = start) -> None:
     if is_scored:
         _remove_metrics(folder, spec)
         _replace_unchanged(replaced, originals)
-        # The caller's `start` may be one that can only fork a trainer.
-        stage = runner.run(spec["score"], _start_process)
+        stage = runner.run(spec["score"])
         verdict = stage.verdict
     verdict = _check_shared(spec.get("shared", {})) or verdict
     if signals:
@@ -549,13 +528,13 @@ def _prctl(option: int, value: int) -> None:
         ctypes.CDLL(None).prctl(option, value)
 
 
-def _wait(child: _Child, seconds: float) -> int | None:
+def _wait(child: subprocess.Popen, seconds: float) -> int | None:
     with contextlib.suppress(subprocess.TimeoutExpired):
         return child.wait(seconds)
     return None
 
 
-def _terminate_all(child: _Child) -> int:
+def _terminate_all(child: subprocess.Popen) -> int:
     """Ends the child and all other descendants; returns the child's exit code."""
     deadline = time.monotonic() + GRACE_SECONDS
     child.terminate()
@@ -575,7 +554,7 @@ def _terminate_all(child: _Child) -> int:
     return child.wait()
 
 
-def _descendants(child: _Child) -> dict[int, int]:
+def _descendants(child: subprocess.Popen) -> dict[int, int]:
     """Returns the resident bytes of each live descendant by pid; reaps orphans."""
     children: dict[int, list[tuple[int, str, int]]] = {}
     # This runs at each poll, and `pathlib` would make it several times slower.
