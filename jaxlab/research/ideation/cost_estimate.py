@@ -11,14 +11,12 @@ import math
 import statistics
 import time
 from collections.abc import Iterable, Mapping, Sequence
-from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from jaxlab.research.experimentation import preregistration, runner
 from jaxlab.research.statistics import alpha_spending, analysis, hypothesis_tests
-from jaxlab.research.storage.journal import read_journal
 from jaxlab.research.stored_plan import StoredPlan
 from jaxlab.research.tool import Context, tool
 from jaxlab.system.durations import format_seconds
@@ -94,17 +92,6 @@ def format_cost(context: Context, runs: Sequence[int], seconds: float | None) ->
     return f"{text}, about {' to '.join(dict.fromkeys(times))}"
 
 
-def recorded_estimate(context: Context) -> str | None:
-    """Returns this call's recorded estimate in a replay, since timings vary."""
-    if "recorded" not in context.options:
-        return None
-    for event in read_journal(Path(context.options["recorded"]) / "journal.jsonl"):
-        if event.kind == "tool_end" and event.data["call"] == context.call:
-            result = event.data["result"]
-            return result.get("takes") if isinstance(result, dict) else None
-    return None
-
-
 def estimate_question(
     context: Context, kind: str, configs: Sequence[Mapping[str, Any]]
 ) -> str:
@@ -117,14 +104,11 @@ def estimate_question(
     budget = options.get("settings", {}).get("budget", {}).get("runs") or high
     low = arms * (pilot + min(max_seeds, MIN_SEEDS))
     counts = min(low, budget), min(high, budget)
-    recorded = recorded_estimate(context)
-    return recorded or format_cost(context, counts, run_seconds(context, configs))
+    return format_cost(context, counts, run_seconds(context, configs))
 
 
 def estimate_plan(context: Context, plan: StoredPlan) -> str:
     """Estimates a plan's remaining cost, from its first look to its last."""
-    if (estimate := recorded_estimate(context)) is not None:
-        return estimate
     counts = []
     for n in (plan["looks"][0], plan["looks"][-1]):
         runs = {run for i, _, run in preregistration.iter_runs(plan) if i < n}

@@ -29,8 +29,8 @@ from jaxlab.research.llm.context import DEFAULT_CHARS_PER_TOKEN, count_character
 from jaxlab.research.llm.credentials import is_loopback
 from jaxlab.research.llm.truncation import TruncationCheck
 from jaxlab.research.storage.journal import Event, read_journal
-from jaxlab.research.storage.state import parse_calls
-from jaxlab.research.types import Stopped
+from jaxlab.research.storage.state import fold_events, parse_calls
+from jaxlab.research.types import BudgetSpent, Stopped
 from jaxlab.system.files import normalize_path
 
 if TYPE_CHECKING:
@@ -512,45 +512,31 @@ class Backend:
 
 
 class ReplayBackend(Backend):
-    """A backend that returns each response recorded in a journal once."""
+    """A backend that returns each response recorded in a journal once.
 
-    def __init__(self, options: ModelOptions, events: Sequence[Event]) -> None:
+    It skips as many as the study's own events, `history`, already hold.
+    """
+
+    def __init__(
+        self, options: ModelOptions, recorded: Sequence[Event], history: Sequence[Event]
+    ) -> None:
         super().__init__(options, None)
-        self._recorded: list[tuple[list[int] | None, dict[str, Any]]] = []
-        window = None
-        for event in events:
-            if event.kind == "request":
-                window = event.data.get("window")
-            elif event.kind == "reply":
-                self._recorded.append((window, event.data))
-        endings = [event.data["why"] for event in events if event.kind == "finish"]
-        self._reached_cap = bool(endings) and endings[-1].startswith("usd: with")
+        replies = [event.data for event in recorded if event.kind == "reply"]
+        self._replies = replies[sum(event.kind == "reply" for event in history) :]
+        self._ending = fold_events(recorded).finished
 
-    def fit_model(self) -> None:
-        """Takes the limits that the user has not set from the next recorded request."""
-        if self._recorded and (recorded := self._recorded[0][0]):
-            window = self.options.window or recorded[0]
-            output = self.options.max_new_tokens or recorded[1]
-            self.limits = token_limits.TokenLimits(window, output, output)
+    def take_turn(self) -> Turn:
+        """Returns the next recorded turn; `manager.divergence` checks that it fits.
 
-    def max_cost_usd(
-        self, input_tokens: int, max_tokens: int | None = None
-    ) -> float | None:
-        """Returns 0, since a replayed request costs nothing.
-
-        If the recorded study ended at its dollar limit, the result is infinity once all
-        recorded responses are used up. The replay thus stops at the same request.
+        After the last one, it raises `BudgetSpent` if a limit ended the recording.
         """
-        return math.inf if self._reached_cap and not self._recorded else 0.0
-
-    def request_turn(self, messages, tools, poll, max_tokens=None) -> Turn:
-        """Returns the next recorded turn; `manager.divergence` checks that it fits."""
-        if not self._recorded:
-            raise ReplayMiss("no recorded responses are left")
-        _, data = self._recorded.pop(0)
-        self.fit_model()
-        usage = data["usage"]
-        return Turn(data["message"], usage["input"], usage["output"], usage["usd"])
+        if self._replies:
+            reply = self._replies.pop(0)
+            usage = reply["usage"]
+            return Turn(reply["message"], usage["input"], usage["output"], usage["usd"])
+        if self._ending and self._ending["status"] == "budget":
+            raise BudgetSpent(self._ending["why"])
+        raise ReplayMiss("no recorded responses are left")
 
 
 def open_backend(
@@ -568,10 +554,7 @@ def open_backend(
     kind, _, name = options.model.partition(":")
     if kind == "replay":
         events = read_journal(normalize_path(name) / "journal.jsonl")
-        backend = ReplayBackend(options, events)
-        del backend._recorded[: sum(e.kind == "reply" for e in history)]
-        backend.fit_model()
-        return backend
+        return ReplayBackend(options, events, history)
     if options.model == "rule":
         from pydantic_ai.models.function import FunctionModel
 

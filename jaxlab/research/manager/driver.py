@@ -229,7 +229,6 @@ class Driver:
             backend=self._backends[spec.name],
             budget=self.settings.budget,
             inbox=self._inbox,
-            recording=self._recording,
             append=self._append,
         )
         try:

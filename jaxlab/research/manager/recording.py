@@ -12,7 +12,6 @@ from typing import Any
 from jaxlab.research.experimentation import runner
 from jaxlab.research.experimentation.fingerprint import CHECKOUT
 from jaxlab.research.llm import images
-from jaxlab.research.llm.context import Compaction
 from jaxlab.research.storage.journal import Event
 from jaxlab.research.storage.state import Study, is_blob, read_result
 from jaxlab.research.storage.workspace import Workspace
@@ -33,15 +32,6 @@ class Recording:
     def __init__(self, options: Mapping[str, Any]) -> None:
         self.initial_options: dict[str, Any] = {}
         """The options that a resumption may have changed, as they were at first."""
-        self.turns: set[tuple[str, int]] = set()
-        """The session and turn of each request."""
-        self.spent_budget = ""
-        """The limit that ended the study, if one did."""
-        self.windows: dict[tuple[str, int], list[int]] = {}
-        """Context and output limits of each answered request, by session and turn."""
-        self.max_tokens: dict[tuple[str, int], int] = {}
-        """The output limits that were sent, which the dollar budget may lower."""
-        self.compactions: dict[tuple[str, int], Compaction] = {}
         self.outcomes: dict[str, dict[str, Any]] = {}
         """The `tool_end` data that replaces a call's own outcome, by call ID."""
         self.rejected: set[str] = set()
@@ -80,16 +70,6 @@ class Recording:
             is_late_end = (event.agent, event.kind) == ("driver", "run_end")
             if event.kind in ("human", "finish", "resume") or is_late_end:
                 self._interventions.append((position, event))
-            elif event.kind == "request":
-                turn = data["session"], data["turn"]
-                self.turns.add(turn)
-                if window := data.get("window"):
-                    self.windows[turn] = window
-                    self.max_tokens[turn] = data.get("max_tokens", window[1])
-            elif event.kind == "compact":
-                session = study.sessions[data["session"]]
-                compaction = Compaction(session.digest_end, session.offload)
-                self.compactions[session.id, session.turns] = compaction
             elif event.kind == "tool_start":
                 call = data["call"]
                 self._starts[call] += 1
@@ -102,8 +82,6 @@ class Recording:
             elif event.agent != "driver":
                 effects.setdefault(call, []).append(event)
         ending = events[-1].data if events[-1].kind == "finish" else {}
-        if ending.get("status") == "budget":
-            self.spent_budget = ending["why"]
         if ending.get("status") == "stopped":
             self._stop = position, ending["why"]
             if call and call not in self.settled:

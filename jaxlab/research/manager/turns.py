@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 from jaxlab.research.llm import client, context
 from jaxlab.research.llm.retries import Retries
 from jaxlab.research.manager.interventions import Inbox
-from jaxlab.research.manager.recording import Recording
 from jaxlab.research.statistics.attempts import fold_attempts
 from jaxlab.research.storage.journal import Event, Journal
 from jaxlab.research.storage.state import Session, Study
@@ -41,11 +40,14 @@ class TurnRequest:
     backend: client.Backend
     budget: Budget
     inbox: Inbox
-    recording: Recording
     append: Callable[..., Event]
 
     def send(self, backoff: float) -> client.Turn:
         """Returns the response; raises `Stopped`, or `NeedsHuman` if there is none."""
+        if isinstance(self.backend, client.ReplayBackend):  # it needs no prompt
+            turn = self.backend.take_turn()
+            self._record("request", characters=0)
+            return turn
         agent = self.session.agent
         options = self.backend.options
         retries = Retries(options.model, options.attempts, backoff)
@@ -74,13 +76,11 @@ class TurnRequest:
 
     def _send_once(self, window_fraction: float) -> client.Turn:
         backend = self.backend
-        turn = self.session.id, self.session.turns
         names = (*self.agents[self.session.agent].tools, "finish")
         tools = context.tool_definitions(names, self.tools)
         tokens = int(backend.limits.window * window_fraction)
         output = int(backend.limits.output * window_fraction)
         limits = [tokens, max(output, backend.limits.min_output)]
-        limits = self.recording.windows.get(turn, limits)
         window = context.Window(limits[0], self._chars_per_token(), limits[1])
         messages = self._build_messages(tools, window)
         size = context.count_characters(messages, tools)
@@ -90,12 +90,12 @@ class TurnRequest:
             "request",
             characters=size,
             window=limits,
-            max_tokens=self.recording.max_tokens.get(turn, max_tokens),
+            max_tokens=max_tokens,
             reserved_usd=reserved_usd,
             fallbacks={backend.options.model: sorted(backend.fallbacks)},
         )
         reply = backend.request_turn(messages, tools, self.inbox.poll, max_tokens)
-        if backend.options.base_url and not self.recording.turns:
+        if backend.options.base_url:
             conversation = self.session.id, frozenset(backend.fallbacks)
             backend.truncation.check(conversation, messages, reply.tokens_in)
         return reply
@@ -113,11 +113,6 @@ class TurnRequest:
         return self.study.chars_per_token or context.DEFAULT_CHARS_PER_TOKEN
 
     def _check_tokens(self, size: int) -> None:
-        # A request's size depends on its wording, so a replay follows the recording.
-        if (self.session.id, self.session.turns) in self.recording.turns:
-            return
-        if self.recording.spent_budget:
-            raise BudgetSpent(self.recording.spent_budget)
         usage = self.study.usage
         cap = self.budget.tokens
         ratio = self._chars_per_token()
@@ -172,7 +167,7 @@ class TurnRequest:
             characters = context.count_characters(render(compaction), tools)
             return characters + context.PREFIX_CHARS
 
-        if compaction := self._choose_compaction(size, window):
+        if compaction := context.choose_compaction(session, size, window):
             name = f"agents/{spec.name}/history-{session.id}.json"
             self._record(
                 "compact",
@@ -183,12 +178,3 @@ class TurnRequest:
                 ),
             )
         return render(context.Compaction(session.digest_end, session.offload))
-
-    def _choose_compaction(
-        self, size: Callable[[context.Compaction], int], window: context.Window
-    ) -> context.Compaction | None:
-        session = self.session
-        turn = session.id, session.turns
-        if turn in self.recording.turns:
-            return self.recording.compactions.get(turn)
-        return context.choose_compaction(session, size, window)
