@@ -5,7 +5,7 @@ import re
 import pytest
 
 from jaxlab.errors import ConfigError, UserError
-from jaxlab.research.literature import ingest, library, related_work
+from jaxlab.research.literature import ingest, library
 from jaxlab.research.writeup import build_pdf
 from tests.research.support.study import study
 
@@ -34,10 +34,8 @@ def library_dir(tmp_path, monkeypatch):
     return tmp_path / "shelf"
 
 
-def test_subjects_cite_only_bundled_entries():
+def test_bundled_entries_have_a_note_and_a_year():
     bundled = library.bundled_entries()
-    known = " ".join(subject.known for subject in related_work.SUBJECTS)
-    assert set(re.findall(r"\{cite:([^{}]+)\}", known)) <= set(bundled)
     assert all(re.search(r"\bannote = ", entry.bibtex) for entry in bundled.values())
     assert all(re.search(r"\byear = ", entry.bibtex) for entry in bundled.values())
 

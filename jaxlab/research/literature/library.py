@@ -3,7 +3,7 @@
 A workspace's `library/` holds BibTeX files (`*.bib`). An entry is citable only if its
 source, the text itself or reading notes, is stored as `library/KEY.pdf` (or .txt, .md,
 .html). Entries are copied from the user's library or from the bundled `jaxlab.bib`,
-which has annotated entries for the implemented methods and for `related_work`. With
+which has annotated entries for the implemented methods and common settings. With
 the user's consent, `search` adds entries from the network.
 """
 

@@ -131,14 +131,11 @@ def draft_section(
         plan = max(ran, default=None)  # its values are all that there is to report
     main = templates.select_main_plan(plans) if plan is None else plan
     draft = templates.render_section(context.workspace, section, main, plans)
-    texts = json.dumps(draft["blocks"])
-    keys = re.findall(r"\{cite:([^{}]+)\}", texts)
-    folder = library.find_user_library(context)
-    refs = library.copy_entries(context.workspace, keys, folder)
-    if place and draft["blocks"]:
-        result = set_section(context, draft["title"], draft["blocks"])
-        return Result(result.value, (*refs, *result.refs))
-    return {"findings": [], "empty": True} if place else Result(draft, refs)
+    if not place:
+        return draft
+    if not draft["blocks"]:
+        return {"findings": [], "empty": True}
+    return set_section(context, draft["title"], draft["blocks"])
 
 
 @tool("idempotent")
@@ -172,8 +169,10 @@ def set_section(context: Context, title: str, blocks: list[dict[str, Any]]) -> R
             sections = document["sections"]
             document["sections"] = [s for s in sections if s["title"] != title]
     manuscript.check_schema(document)
+    keys = re.findall(r"\{cite:([^{}]+)\}", json.dumps(blocks))
+    refs = library.copy_entries(workspace, keys, library.find_user_library(context))
     ref = workspace.write_json(MANUSCRIPT_PATH, document)
-    return Result({"findings": paper.lint_manuscript(workspace)[:10]}, (ref,))
+    return Result({"findings": paper.lint_manuscript(workspace)[:10]}, (*refs, ref))
 
 
 SECTION_ORDER = ("Introduction", "Related work", "Method", "Results", "Follow-up")

@@ -7,7 +7,6 @@ import math
 from collections.abc import Callable
 from typing import Any
 
-from jaxlab.research.literature import related_work
 from jaxlab.research.statistics import analysis, history, row_scores
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import Plans, StoredPlan
@@ -29,8 +28,6 @@ SECTIONS = (
     "runs",
 )
 UNTESTED_TEXT = "Too few runs finished for any test, so the question is open."
-UNAMBIGUOUS_FIELDS = ("lr", "warmup", "weight_decay")
-"""Fields that mean the same in any program, whose `alpha` need not be LoRA's."""
 CITATION_QUERIES = ("student", "holm", "landemets")
 """Queries for the templates' citations, to pass to `cite` before compiling."""
 
@@ -167,8 +164,6 @@ def _introduction(
     workspace: Workspace, plans: Plans, n: int, ledger: Ledger
 ) -> Section:
     plan = plans[n]
-    subjects = _select_subjects(plan)
-    why = " ".join(subject.why for subject in subjects)
     arms = ", ".join(f"{{fact:p{n}.arm.{a['name']}}}" for a in plan["arms"])
     text = (
         f"{_state_question(n, ledger)} We compare these arms by their "
@@ -176,48 +171,11 @@ def _introduction(
         f"preferred: {arms}."
     )
     if len(plan["arms"]) == 1:
-        why = ""
         text = f"{_state_question(n, ledger)} To answer it we ran {arms}."
     for m in (m for m in _later_plans(plans, n) if f"p{m}.question" in ledger):
         others = [f"{{fact:p{m}.arm.{a['name']}}}" for a in plans[m]["arms"]]
         text += f" A follow-up experiment compares {' and '.join(others)}."
-    return "Introduction", [{"text": f"{why} {text}".strip()}]
-
-
-def _related(workspace: Workspace, plans: Plans, n: int, _: Ledger) -> Section:
-    subjects = _select_subjects(plans[n])
-    sentences = [subject.known for subject in subjects]
-    if not sentences:
-        return "Related work", []
-    return "Related work", [{"text": " ".join(sentences)}]
-
-
-def _select_subjects(plan: StoredPlan) -> list[related_work.Subject]:
-    fields = _differing_fields(plan)
-    is_program = any("program" in arm for arm in plan["resolved"].values())
-    if is_program:
-        fields = [f for f in fields if f.rpartition(".")[2] in UNAMBIGUOUS_FIELDS]
-    return related_work.subjects_for_fields(fields)
-
-
-def _differing_fields(plan: StoredPlan) -> list[str]:
-    """Returns the config types and dotted field names in which the arms differ."""
-    configs = [facts.arm_settings(plan, arm["name"]) for arm in plan["arms"]]
-    differing = []
-    for name in dict.fromkeys(facts.varied_fields(plan) + list(configs[0])):
-        values = {str(config.get(name)) for config in configs}
-        if len(values) > 1:
-            differing.append(name)
-
-    # Where the arms have different types of a section, the types stand for its fields.
-    types = []
-    sections = []
-    for name in differing:
-        if name.endswith("type"):
-            types += [str(config[name]) for config in configs if name in config]
-            sections.append(name.removesuffix("type"))
-    other_fields = [name for name in differing if not name.startswith(tuple(sections))]
-    return types + other_fields
+    return "Introduction", [{"text": text}]
 
 
 def _method(workspace: Workspace, plans: Plans, n: int, ledger: Ledger) -> Section:
@@ -391,7 +349,7 @@ _TEMPLATES: dict[str, Callable[[Workspace, Plans, int, Ledger], Section]] = {
     "title": _title,
     "abstract": _abstract,
     "introduction": _introduction,
-    "related": _related,
+    "related": lambda *_: ("Related work", []),  # only an author can write it
     "method": _method,
     "results": _results,
     "follow-up": _follow_up,

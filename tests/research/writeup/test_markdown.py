@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 
 from jaxlab.research import improvement, pdf
 from jaxlab.research.experimentation import preregistration, runner
-from jaxlab.research.literature import related_work
 from jaxlab.research.patching import sandbox
 from jaxlab.research.review import publish, verify
 from jaxlab.research.statistics import hypothesis_tests
@@ -265,7 +264,9 @@ FREE = [
     f"Compared with the baseline, try2 has a lower loss: {CLAIM}.",
     f"try2 did not increase the loss: {CLAIM}.",
     "try1 was worse: {fact:p2.mean.try1}.",
-    *(f"{s.why} {s.known}" for s in related_work.SUBJECTS),
+    "With too small a rate steps are wasted, with too large a one the loss diverges.",
+    "More steps cost time, with diminishing returns.",
+    "The loss follows data and compute as a power law {cite:kaplan2020scaling}.",
 ]
 UNBOUND = [
     "It reached 73.4.",

@@ -146,8 +146,8 @@ def test_study_replays_with_other_renderers_and_rounding(tmp_path, monkeypatch):
     assert_verifies(first)
     draw = figures.draw
     monkeypatch.setattr(figures, "draw", lambda *args: draw(*args) + b"\n")
-    smaller = render._TYPST_PREAMBLE.replace("top: 2.4cm", "top: 16cm")
-    monkeypatch.setattr(render, "_TYPST_PREAMBLE", smaller)
+    smaller = render._PREAMBLE.replace("top: 2.4cm", "top: 16cm")
+    monkeypatch.setattr(render, "_PREAMBLE", smaller)
     monkeypatch.setattr(build_pdf, "tool_versions", lambda: {"typst": "99"})
     monkeypatch.setenv("PATH", str(tmp_path))  # without TeX
     second = tmp_path / "second"
