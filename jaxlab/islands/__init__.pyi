@@ -1,5 +1,6 @@
 from .config import Island
-from .loop import IslandLoop, join
+from .loop import join
+from .streaming.loop import IslandLoop
 from .transport.connect import NetworkPeers, connect_peers
 
 __all__ = [

@@ -8,7 +8,7 @@ an epoch, and so on. So n islands start at least 1/2n epochs apart.
 import json
 from pathlib import Path
 
-from jaxlab.islands.records import read_record
+from jaxlab.islands.lineage import read_record
 from jaxlab.islands.transport.connect import NetworkPeers
 from jaxlab.system.files import write_text
 from jaxlab.system.logs import Sink

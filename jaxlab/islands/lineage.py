@@ -5,7 +5,6 @@ from pathlib import Path
 from typing import Any
 
 from jaxlab.islands.clock import Progress
-from jaxlab.islands.records import read_record
 from jaxlab.system.files import write_bytes
 
 LINEAGE_FILE = "lineage.json"
@@ -26,3 +25,12 @@ def rewind_ancestors(stored: Progress, step: int) -> dict[str, int]:
     """Returns the ancestors of the checkpoint that an island has saved at `step`."""
     ancestors = {k: min(n, step) for k, n in stored.ancestors.items()}
     return ancestors | {stored.island: step}
+
+
+def read_record(path: Path) -> dict[str, Any]:
+    """Returns the object in a file; {} if it is missing or corrupt."""
+    try:
+        value = json.loads(path.read_text())
+    except FileNotFoundError, ValueError:
+        return {}
+    return value if isinstance(value, dict) else {}

@@ -1,29 +1,19 @@
 """Makes a training loop of one's own an island, and leaves its optimizer as it is."""
 
 import json
-from collections.abc import Iterator, Mapping
-from functools import partial
+from collections.abc import Mapping
 from typing import Any
 
-import jax.numpy as jnp
 import optax
 
 from jaxlab.errors import ConfigError
-from jaxlab.islands import bootstrap, clock
-from jaxlab.islands.clock import Progress
 from jaxlab.islands.config import Island, reject_removed
 from jaxlab.islands.loop_state import (
-    fill_arrays,
-    list_arrays,
     select_optimized,
-    update_in_place,
 )
 from jaxlab.islands.membership.profiles import Profile
-from jaxlab.islands.skipped_steps import SkippedSteps
 from jaxlab.islands.streaming.inner_momentum import measure_inner_momentum
-from jaxlab.islands.streaming.loop import LoopOptions, StreamingExchange
-from jaxlab.islands.transport.connect import connect_peers
-from jaxlab.parallel.multihost import broadcast_from_process_0, create_on_process_0
+from jaxlab.islands.streaming.loop import IslandLoop, LoopOptions
 from jaxlab.system import logs
 
 logger = logs.get_logger(__name__)
@@ -116,126 +106,3 @@ def _find_momentum(optimizer: Any, params: Any) -> float:
         )
     remedy = "pass its decay rate to islands.join as inner_momentum"
     return measure_inner_momentum(optimizer, select_optimized(params), remedy)
-
-
-class IslandLoop:
-    """The steps of an island, as returned by `join`.
-
-    Iterating yields the steps taken so far, like `range(start, steps)`, but skips ahead
-    when the island catches up with its group. The island leaves when the loop ends.
-
-    Attributes:
-        index: a small number that no other island of the group has had. Seed the order
-            of the data with it.
-    """
-
-    def __init__(
-        self,
-        params: Any,
-        config: Island,
-        profile: Profile,
-        start: int,
-        options: LoopOptions,
-    ):
-        """Connects; use `join`."""
-        self._skipped_steps = SkippedSteps()
-        self._exchange = StreamingExchange(params, options, self._skipped_steps)
-        if not self._exchange.shapes:
-            raise ConfigError("params has no floating-point arrays to average")
-        _check_precision(self._exchange.shapes)
-        name = config.resolved_name()
-        fingerprint = bootstrap.fingerprint_loop(self._exchange.shapes)
-        self._final_path = bootstrap.locate_final(
-            config.rendezvous, fingerprint, profile
-        )
-        self._start = Progress(clock.make_id(name), start, profile.steps, {})
-        connect = partial(
-            connect_peers,
-            config.rendezvous,
-            name,
-            fingerprint,
-            address=config.address,
-            relay=config.relay,
-            key=config.key,
-            profile=profile,
-            max_mbit=float(config.max_mbit),
-        )
-        self._peers: Any = create_on_process_0(connect)
-        self.index = broadcast_from_process_0(lambda: self._peers.ticket())
-        self._start_lineage = options.lineage
-        self._step = start
-        self._is_open = False
-        self._is_in_step = False
-
-    def __iter__(self) -> Iterator[int]:
-        try:
-            while self._step < self._start.steps:
-                self._is_in_step = True
-                yield self._step
-                if self._is_in_step:
-                    raise ConfigError("call island.sync(params, ...) after every step")
-        finally:
-            self.close()
-
-    def sync(self, params: Any, *others: Any) -> Any:
-        """Returns the parameters, and any other state, to continue with after a step.
-
-        Only `params` is averaged. Pass the optimizer state too: its schedules then
-        follow the group's clock, and its copies of the parameters follow those. NNX
-        objects are updated in place.
-
-        An island that adopts a neighbor's model takes all of these arrays from it, but
-        for PRNG keys. So pass a moving average of the weights too.
-
-        After the last step, all islands get the same values.
-        """
-        if not self._is_in_step:
-            raise ConfigError("call island.sync once a step, in `for step in island`")
-        self._is_in_step = False
-        trees = (params, *others)
-        arrays = list_arrays(trees)
-        if not self._is_open:  # only now, as weights may be loaded after `join`
-            self._exchange.open(trees, self._peers, self._start, self._final_path)
-            self._is_open = True
-        step = self._step + 1
-        new_arrays, self._step = self._exchange.sync(step, arrays)
-        new = trees if new_arrays is arrays else fill_arrays(trees, new_arrays)
-        if self._step < self._start.steps:  # the final state is the same on all islands
-            new = self._skipped_steps.settle(new, self._step - step)
-        if new is not trees:
-            trees = tuple(map(update_in_place, trees, new, strict=False))
-        return trees if others else trees[0]
-
-    def metrics(self) -> dict[str, float]:
-        """Returns the statistics of streaming gossip, by their tags in TensorBoard.
-
-        They are empty before the first `sync`, and on all processes but 0.
-        """
-        return self._exchange.metrics() if self._is_open else {}
-
-    def lineage(self) -> str:
-        """Returns the identity of the weights that `sync` last returned.
-
-        Store it with each checkpoint, and pass it to `join` when resuming. Only process
-        0 has it and needs it.
-        """
-        if self._is_open:
-            return self._exchange.lineage()
-        return self._start_lineage
-
-    def close(self) -> None:
-        """Leaves the group; the end of the loop does this too."""
-        if self._is_open:
-            self._exchange.close()
-        elif self._peers is not None:
-            self._peers.leave()
-
-
-def _check_precision(shapes: list[tuple[str, tuple[int, ...]]]) -> None:
-    """Raises ConfigError if an exchange would round the arrays, or drop a part."""
-    for dtype, _ in shapes:
-        if jnp.dtype(dtype).itemsize > 4:
-            raise ConfigError(
-                f"islands exchange in float32, but params has {dtype} arrays: convert "
-                "them, or exclude them with mask"
-            )

@@ -1,7 +1,6 @@
-"""Connects a training run to its peers, with the settings that they compare."""
+"""Collects the settings that a training run compares with its peers."""
 
 import json
-from pathlib import Path
 from typing import Any
 
 from jaxlab.config_json import get_stored_name, to_json
@@ -9,37 +8,12 @@ from jaxlab.core.state import parameter_count
 from jaxlab.errors import ConfigError
 from jaxlab.islands import bootstrap, data_offset
 from jaxlab.islands.membership import profiles
-from jaxlab.islands.transport.connect import NetworkPeers, connect_peers
 from jaxlab.storage import require_local
 from jaxlab.strategies.base import ProgramSpec
 
 
-def locate_final(
-    settings: Any, program: ProgramSpec, description: dict[str, Any]
-) -> Path | None:
-    """Returns the file for the final model; None if the store is Redis."""
-    fingerprint = _fingerprint(program, description)
-    profile = build_profile(settings, program, description)
-    return bootstrap.locate_final(settings.rendezvous, fingerprint, profile)
-
-
-def connect_run(
-    settings: Any, program: ProgramSpec, description: dict[str, Any]
-) -> NetworkPeers:
-    """Joins the group that the `Island` config `settings` names."""
-    return connect_peers(
-        settings.rendezvous,
-        settings.resolved_name(),
-        _fingerprint(program, description),
-        address=settings.address,
-        relay=settings.relay,
-        key=settings.key,
-        profile=build_profile(settings, program, description),
-        max_mbit=float(settings.max_mbit),
-    )
-
-
-def _fingerprint(program: ProgramSpec, description: dict[str, Any]) -> str:
+def fingerprint_program(program: ProgramSpec, description: dict[str, Any]) -> str:
+    """Summarizes what must be equal for two runs to average."""
     weights = parameter_count(program.weight_shapes)
     return bootstrap.fingerprint_run(description["model"], weights, program.run.seed)
 

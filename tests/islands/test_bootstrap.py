@@ -1,5 +1,6 @@
 """Tests data offsets, stored lineages, and config checks."""
 
+import json
 import shutil
 import types
 
@@ -89,7 +90,7 @@ def test_lineage_is_cut_back_to_the_restored_step(tmp_path):
 )
 def test_differing_hyperparameters_are_found(tmp_path, fields, expected):
     own, other = make_profile(tmp_path), make_profile(tmp_path, **fields)
-    other = profiles.decode_profile(profiles.attach_profile(b"{}", other))
+    other = profiles.decode_profile(json.dumps({"profile": other._asdict()}).encode())
     differences = profiles.find_differences(own, other)
     assert {x.setting: x.is_allowed for x in differences} == expected
 

@@ -15,9 +15,12 @@ import pytest
 
 from benchmarks.islands.support.streaming import Group
 from benchmarks.islands.support.wires import Wires
-from jaxlab.islands.streaming import identity, replacement, standing, statuses
+from jaxlab.islands.clock import Progress
+from jaxlab.islands.streaming import identity, replacement, standing
 from jaxlab.islands.streaming.arrays import Programs
+from jaxlab.islands.streaming.messages import Status
 from jaxlab.islands.streaming.outer_rates import Tuning
+from jaxlab.islands.streaming.phases import reports
 from tests.support.cases import campaign, slow_after
 
 HOSTS = 5
@@ -373,10 +376,11 @@ def test_final_model_matches_the_twin_whoever_joins_or_resumes(seed):
 
 
 def test_island_of_an_earlier_release_is_adopted_in_8_bits(monkeypatch):
-    def build_released_record(own, sizes):
-        return own.progress._asdict() | {"standing": list(own.standing[:4])}
+    def make_released_status(record, *fields):
+        released = {name: record[name] for name in Progress._fields}
+        return Status(released | {"standing": list(record["standing"][:4])}, *fields)
 
-    monkeypatch.setattr(statuses, "build_record", build_released_record)
+    monkeypatch.setattr(reports, "Status", make_released_status)
     world = World([1.0])
     world.run(100)
     world.start(1)

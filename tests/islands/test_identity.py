@@ -12,8 +12,8 @@ import pytest
 
 from jaxlab import config, islands
 from jaxlab.errors import ConfigError
-from jaxlab.islands import clock, finale, lineage
-from jaxlab.islands.streaming import identity, standing
+from jaxlab.islands import clock, lineage
+from jaxlab.islands.streaming import finale, identity, standing
 from jaxlab.islands.streaming.arrays import GossipArrays, Programs
 from jaxlab.train import train
 from jaxlab.training import load_trained

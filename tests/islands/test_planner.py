@@ -15,7 +15,8 @@ from jaxlab.islands.streaming.messages import (
     Status,
 )
 from jaxlab.islands.streaming.neighbors import Neighbors
-from jaxlab.islands.streaming.planner import Outcome, Planner, Sizes
+from jaxlab.islands.streaming.plan import Outcome, Sizes
+from jaxlab.islands.streaming.planner import Planner
 
 SIZES = Sizes(fragments=2, difference_bytes=1, target_bytes=8)
 TUNING = outer_rates.Tuning()
@@ -33,7 +34,7 @@ def make_status(step):
 def deliver(planner, step, *messages, room=0):
     """Returns the plan for messages from the neighbor b."""
     inbox = [("b", message) for message in messages]
-    return planner.plan(step, Neighbors(("b",), ()), inbox, {"b": room}, budget=1)
+    return planner.make_plan(step, Neighbors(("b",), ()), inbox, {"b": room}, budget=1)
 
 
 def select(plan, kind):

@@ -15,7 +15,8 @@ class Link:
     """Two ends, whose packets are lost, repeated and reordered at random."""
 
     def __init__(self, seed, max_rate=float("inf")):
-        self.ends = {"a": Streams(max_rate), "b": Streams()}
+        rates = {"a": max_rate, "b": float("inf")}
+        self.ends = {k: Streams(x, lambda: self.now) for k, x in rates.items()}
         self.random = random.Random(seed)
         self.now = 0.0
         self.packets = []
@@ -25,12 +26,12 @@ class Link:
         for _ in range(ticks):
             self.now += seconds
             for name, end in self.ends.items():
-                self.packets += [(name, *x) for x in end.next_packets("ab", self.now)]
+                self.packets += [(name, *x) for x in end.next_packets("ab")]
             packets = self.packets
             self.packets = [x for x in packets if self.random.random() < fault_rate]
             for sender, peer, packet in packets:
                 if self.random.random() >= fault_rate:
-                    self.ends[peer].handle_packet(sender, packet, self.now)
+                    self.ends[peer].handle_packet(sender, packet)
             self.received += [data for _, data in self.ends["b"].take_messages()]
 
 
@@ -40,7 +41,7 @@ def test_messages_arrive_once_and_in_order(seed, sizes):
     link = Link(seed)
     sent = [link.random.randbytes(size) for size in sizes]
     for data in sent:
-        link.ends["a"].send("b", data, link.now)
+        link.ends["a"].send("b", data)
         link.run(3, fault_rate=0.4)
     link.run(300)
     assert link.received == sent
@@ -53,16 +54,16 @@ def test_replaced_messages_arrive_whole_or_not_at_all(seed, ticks):
     link = Link(seed)
     sent = [link.random.randbytes(20_000) for _ in range(3)]
     for data in sent:
-        link.ends["a"].send("b", data, link.now)
+        link.ends["a"].send("b", data)
     link.run(ticks, fault_rate=0.2)
-    link.ends["a"].send("b", b"last", link.now, replaces=True)
+    link.ends["a"].send("b", b"last", replaces=True)
     link.run(100)
     assert link.received == [*sent[: len(link.received) - 1], b"last"]
 
 
 def test_upload_stays_just_below_its_limit():
     link = Link(0, max_rate=1e6)
-    link.ends["a"].send("b", bytes(10**7), link.now)
+    link.ends["a"].send("b", bytes(10**7))
     link.run(1000, seconds=0.005)
     assert 0.85 * 5e6 < link.ends["b"].count_bytes("a")[1] < 5e6
 

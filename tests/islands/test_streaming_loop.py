@@ -14,11 +14,11 @@ import pytest
 from jaxlab import config, islands
 from jaxlab.commands import islands as command
 from jaxlab.errors import ConfigError, UserError
-from jaxlab.islands import bootstrap, finale, loop_state
+from jaxlab.islands import bootstrap, loop_state
 from jaxlab.islands.clock import Progress
 from jaxlab.islands.membership import leases
 from jaxlab.islands.membership.status import format_status
-from jaxlab.islands.streaming import finale as streaming_finale
+from jaxlab.islands.streaming import finale
 from jaxlab.islands.streaming import loop as streaming_loop
 from jaxlab.islands.streaming.standing import Standing
 from jaxlab.islands.transport import connect, relay
@@ -81,7 +81,7 @@ def test_loops_gossip_through_a_relay_and_download_the_final_model(
 ):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(bootstrap, "locate_final", lambda *_: None)  # as with Redis
-    monkeypatch.setattr(streaming_finale, "BLOCK_BYTES", 500)
+    monkeypatch.setattr(finale, "BLOCK_BYTES", 500)
     keys = connect.load_group_keys(str(tmp_path))._replace(address="tcp://127.0.0.1:0")
     addresses = []
     has_shown = threading.Event()
@@ -217,7 +217,7 @@ def test_diverged_island_recovers_with_a_fresh_momentum(tmp_path):
 
     def check(island, step, gradient):
         if has_recovered.is_set():
-            assert island._exchange._group.own_standing.is_healthy
+            assert island._group.own_standing.is_healthy
         return diverge(island, step, gradient)
 
     pair = Pair(tmp_path)
@@ -253,7 +253,7 @@ def test_first_to_finish_takes_the_model_of_a_peer_with_more_work(
             is_waiting.set()
             wait_until(island._peers.is_ending)
             is_called.set()
-            island._exchange._group._planner.standing = Standing({"c/0": 3.0})
+            island._group._planner.standing = Standing({"c/0": 3.0})
         return {"w": gradient["w"] - 0.1 * is_called.is_set()}
 
     pair = Pair(tmp_path)
@@ -279,14 +279,14 @@ def test_stored_final_model_replaces_only_one_with_less_work(
         for step in island:
             params = island.sync({"w": jnp.full(4, value)})
             if step == 397:
-                planner = island._exchange._group._planner
+                planner = island._group._planner
                 ancestors = {"a/0": 10, "b/0": 10}
                 planner.progress = planner.progress._replace(ancestors=ancestors)
                 planner.standing = Standing(work)
         return params["w"].tolist()
 
     assert train("a", 1.5, {"a/0": 1.0}) == [1.5] * 4
-    monkeypatch.setattr(streaming_finale, "FINAL_CHECK_STEPS", 1)
+    monkeypatch.setattr(finale, "FINAL_CHECK_STEPS", 1)
     work = {"b/0": 0.9, "c/0": 0.9} if has_more_work else {"b/0": 0.6}
     final = [1.25 if has_more_work else 1.5] * 4
     assert train("b", 1.25, work) == final
@@ -415,13 +415,13 @@ def test_stored_final_model_that_cannot_be_read_is_not_replaced(tmp_path, monkey
         raise PermissionError("Permission denied")
 
     path = tmp_path / "final-0.snapshot"
-    peers = Mock(streaming_finale.NetworkPeers)
-    processes = Mock(streaming_finale.Processes)
-    planner = Mock(streaming_finale.Planner, progress=Progress("a/0", 9, 9, {}))
-    options = streaming_finale.GroupOptions(path, tmp_path, 0.0)
-    finale = streaming_finale.StreamingFinale(peers, processes, planner, options, print)
-    assert finale._must_store()
+    peers = Mock(finale.NetworkPeers)
+    processes = Mock(finale.Processes)
+    planner = Mock(finale.Planner, progress=Progress("a/0", 9, 9, {}))
+    options = finale.GroupOptions(path, tmp_path, 0.0)
+    ending = finale.Finale(peers, processes, planner, options, print)
+    assert ending._must_store()
     path.write_bytes(b"corrupt")
-    assert finale._must_store()
+    assert ending._must_store()
     monkeypatch.setattr("jaxlab.checkpoint.shards.read_header", deny)
-    assert not finale._must_store()
+    assert not ending._must_store()

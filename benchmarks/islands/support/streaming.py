@@ -107,7 +107,8 @@ class Group:
         planner = Planner(peer, progress, arrays.sizes, self._tuning)
         planner.standing = standing
         gossiper = Gossiper(planner, arrays.run, inner_momentum)
-        island = Island(host, peer, params, train, seconds, arrays, gossiper, Streams())
+        streams = Streams(clock=lambda: self.now)
+        island = Island(host, peer, params, train, seconds, arrays, gossiper, streams)
         self.live[host] = island
         # Islands do not step in phase.
         self.at(self.now + seconds * self.random.random(), partial(self._step, island))
@@ -158,12 +159,12 @@ class Group:
             island.replaced.append(plan.replaced)
         island.params, outgoing = island.gossiper.run(plan, params)
         for peer, encode, replaces in outgoing:
-            island.streams.send(peer, encode(), self.now, replaces)
+            island.streams.send(peer, encode(), replaces)
         self._flush(island)
 
     def _flush(self, island: Island) -> None:
         visible = self._list_visible(island)
-        for peer, packet in island.streams.next_packets(visible, self.now):
+        for peer, packet in island.streams.next_packets(visible):
             if peer in visible:
                 size = int(SEGMENT_FACTOR * len(getattr(packet, "data", b"")))
                 size += HEADER_BYTES
@@ -179,5 +180,5 @@ class Group:
     def _deliver(self, source: Island, target: Island, packet: Any) -> None:
         is_running = self.live.get(target.host) is target and not target.is_frozen
         if is_running and source.peer in self._list_visible(target):
-            target.streams.handle_packet(source.peer, packet, self.now)
+            target.streams.handle_packet(source.peer, packet)
             self._flush(target)

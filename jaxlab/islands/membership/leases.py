@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
+from jaxlab.islands.membership.profiles import Profile
 from jaxlab.islands.membership.rendezvous import RendezvousStore
 
 PROTOCOL_VERSION = 3
@@ -64,9 +65,12 @@ class ObservedLease(NamedTuple):
         return self.age < self.lease.term
 
 
-def encode_lease(lease: Lease) -> bytes:
-    """Serializes a lease as JSON."""
-    return json.dumps(lease._asdict()).encode()
+def encode_lease(
+    lease: Lease, profile: Profile | None = None, report: dict[str, Any] | None = None
+) -> bytes:
+    """Serializes a lease as JSON, with its island's profile and statistics, if any."""
+    extra = {"profile": profile and profile._asdict(), "report": report}
+    return json.dumps(lease._asdict() | {k: x for k, x in extra.items() if x}).encode()
 
 
 def decode_lease(data: bytes) -> Lease | None:
@@ -82,13 +86,6 @@ def decode_lease(data: bytes) -> Lease | None:
         for value, kind in zip(lease, Lease.__annotations__.values(), strict=True)
     )
     return lease if well_typed else None
-
-
-def attach_report(lease: bytes, report: Mapping[str, Any]) -> bytes:
-    """Adds the statistics of streaming gossip to an encoded lease, if there are any."""
-    return (
-        json.dumps(json.loads(lease) | {"report": report}).encode() if report else lease
-    )
 
 
 def decode_report(lease: bytes) -> dict[str, Any]:

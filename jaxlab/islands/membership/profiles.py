@@ -63,12 +63,6 @@ def covers(pattern: str, setting: str) -> bool:
     return pattern in (ANYTHING, setting) or setting.startswith(f"{pattern}.")
 
 
-def attach_profile(lease: bytes, profile: Profile | None) -> bytes:
-    """Adds a profile to an encoded lease."""
-    extra = {"profile": profile._asdict()} if profile else {}
-    return json.dumps(json.loads(lease) | extra).encode()
-
-
 def decode_profile(lease: bytes) -> Profile | None:
     """Returns the profile in an encoded lease; None if it has no valid one."""
     try:

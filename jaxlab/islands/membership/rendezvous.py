@@ -12,14 +12,13 @@ import tempfile
 import weakref
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Protocol, TypeVar, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 from urllib.parse import urlsplit
 
 from jaxlab.errors import ConfigError, UserError, format_missing_extra
 from jaxlab.redaction import describe_client_error, redact_urls
 from jaxlab.system.files import is_url, normalize_path, write_bytes
 
-T = TypeVar("T")
 MEMBERS_FOLDER = "members"
 REDIS_SCHEMES = ("redis", "rediss", "unix")
 
@@ -120,7 +119,7 @@ class _DirectoryStore:
                     raise
         return entries
 
-    def _call(self, operation: Callable[[], T]) -> T:
+    def _call[T](self, operation: Callable[[], T]) -> T:
         try:
             return operation()
         except FileNotFoundError:

@@ -1,4 +1,7 @@
-"""Replaces a streaming island's model by the final one, if that is no worse."""
+"""Ends a group's training with one model on all islands; see `transport.ending`.
+
+The final model replaces an island's own only if it is no worse.
+"""
 
 import contextlib
 import math
@@ -11,14 +14,12 @@ from jaxlab.checkpoint import shards
 from jaxlab.errors import UserError
 from jaxlab.islands import clock
 from jaxlab.islands.clock import Progress
-from jaxlab.islands.finale import POLL_S, Finale
 from jaxlab.islands.streaming import (
     actions,
     final_model,
     identity,
     replacement,
     standing,
-    statuses,
 )
 from jaxlab.islands.streaming.identity import History
 from jaxlab.islands.streaming.messages import (
@@ -29,15 +30,29 @@ from jaxlab.islands.streaming.messages import (
     decode_message,
     encode_message,
 )
+from jaxlab.islands.streaming.phases import reports
 from jaxlab.islands.streaming.planner import Planner
 from jaxlab.islands.streaming.processes import Processes
 from jaxlab.islands.streaming.replacement import Candidate
 from jaxlab.islands.streaming.standing import Standing
 from jaxlab.islands.transport.connect import NetworkPeers
-from jaxlab.islands.transport.ending import SERVING
+from jaxlab.islands.transport.ending import (
+    FINISHED,
+    SERVING,
+    SILENCE_S,
+    TRAINING,
+    WAITING,
+    choose_source,
+)
 from jaxlab.system import logs
 from jaxlab.system.files import write_chunks
 
+logger = logs.get_logger(__name__)
+
+STATE_TIMEOUT_S = 600.0
+"""Timeout for peers to stop at the end, and to ask for the final model."""
+POLL_S = 0.05
+MAX_FINAL_FETCHES = 3
 FINAL_CHECK_STEPS = 50
 BLOCK_BYTES = 2**22
 BLOCKS_IN_FLIGHT = 4
@@ -56,7 +71,7 @@ class GroupOptions(NamedTuple):
     """Whether to warn of peers with the same data."""
 
 
-class StreamingFinale(Finale):
+class Finale:
     """Serves or fetches the final model, and saves the weights that it replaces."""
 
     def __init__(
@@ -67,8 +82,18 @@ class StreamingFinale(Finale):
         options: GroupOptions,
         log: logs.Sink,
     ) -> None:
-        name = clock.island_name(planner.progress.island)
-        super().__init__(peers, name, options.final_path, FINAL_CHECK_STEPS, log)
+        self._peers = peers
+        self._name = clock.island_name(planner.progress.island)
+        self._final_path = options.final_path
+        self._log = log
+        self._next_final_check = 0
+        self._failed_fetches = 0
+        self._declined: set[str] = set()
+        """The peers that still offer a final model that is worse than this one."""
+        self._has_shared = False
+        """Whether another island has asked for this one's weights."""
+        self._served_at = 0.0
+        """When the final model was last found to be in transfer."""
         self._processes = processes
         self._planner = planner
         self._options = options
@@ -101,9 +126,132 @@ class StreamingFinale(Finale):
         """The progress and the standing as JSON, for `identity.start_history`."""
         return standing.encode_record(self.progress, self.own_standing)
 
+    @property
+    def is_done(self) -> bool:
+        """Whether the clock has reached the end of training."""
+        return self.progress.step >= self.progress.steps
+
     def close(self) -> None:
         """Leaves the group."""
         self._resources.close()
+
+    def serve_final(self, state: Any) -> None:
+        """Offers `state` as the final model, until the live peers have taken it."""
+        waiting = self._list_waiting()
+        names = {clock.island_name(x) for x in clock.list_islands(self.progress)}
+        if not (waiting or self._has_shared or names - {self._name}):
+            return  # no other island knows this one
+        self._publish(state)
+        if waiting:
+            self._report(f"sends the final model to {', '.join(waiting)}")
+        self._served_at = time.monotonic()
+        while self._list_waiting(SERVING) and not self._awaits_peers():
+            if time.monotonic() > self._served_at + STATE_TIMEOUT_S:
+                return
+            self._serve()
+            time.sleep(POLL_S)
+
+    def _is_ending(self) -> bool:
+        """Returns whether it is time for `_conclude`."""
+        can_fetch = self._failed_fetches < MAX_FINAL_FETCHES
+        is_called = can_fetch and self._peers.is_ending()
+        return self._has_stored_final() or self.is_done or is_called
+
+    def _conclude(self, state: Any, may_serve: bool) -> Any:
+        """Takes part in the end of training, and returns the state to continue with.
+
+        The result is normally the group's final model, and this island then leaves the
+        group. If no final model is adopted, as when the island that offered it
+        disappears, the result is `state`, and an island that has steps left trains on.
+        `may_serve` is whether this island's own model may become the final one.
+        """
+        if self._can_take_stored_final():
+            state = self._adopt_stored_final(state, may_serve)
+        else:
+            state = self._end(state, may_serve)
+        if self.is_done:
+            self.close()
+        return state
+
+    def _end(self, state: Any, may_serve: bool) -> Any:
+        stage = FINISHED if self.is_done and may_serve else WAITING
+        active_at = time.monotonic()
+        deadline = active_at + STATE_TIMEOUT_S
+        while self._failed_fetches < MAX_FINAL_FETCHES:
+            stages = self._peers.poll_stages(stage) | {self._name: stage}
+            if self._can_take_stored_final():
+                return self._adopt_stored_final(state, may_serve)
+            if TRAINING in stages.values() or max(stages.values()) >= FINISHED:
+                active_at = time.monotonic()
+            # Peers that have stopped for a withdrawn model take a moment to train on.
+            may_finish = len(stages) > 1 and time.monotonic() < active_at + SILENCE_S
+            is_waiting = may_finish and self._awaits_peers()
+            if max(stages.values()) < FINISHED and not is_waiting:
+                break
+            source = choose_source(stages, time.monotonic() > deadline)
+            if source == self._name:
+                self.serve_final(state)
+                if not self._awaits_peers():
+                    return state
+                stage = WAITING
+            elif source and stages[source] == SERVING and source not in self._declined:
+                adopted = self._adopt_from(source, state)
+                if adopted is not state and self.is_done:
+                    return adopted
+                state = adopted
+                self._failed_fetches += source not in self._declined
+            self._serve()
+            time.sleep(POLL_S)
+        self._declined.clear()
+        self._peers.poll_stages(TRAINING)
+        return state
+
+    def _list_waiting(self, own_stage: int = FINISHED) -> list[str]:
+        stages = self._peers.poll_stages(own_stage)
+        return sorted(name for name, stage in stages.items() if stage != SERVING)
+
+    def _has_stored_final(self) -> bool:
+        """Checks now and then whether the group has ended without this island."""
+        if self.step < self._next_final_check:
+            return False
+        self._next_final_check = self.step + FINAL_CHECK_STEPS
+        return self._can_take_stored_final()
+
+    def _must_store(self) -> bool:
+        """Returns whether no final model is stored that may be as good as this one."""
+        if self._final_path is None:
+            return False
+        try:
+            shards.read_header(self._final_path)
+        except FileNotFoundError, ValueError:
+            return True
+        except OSError as error:
+            self._warn(f"cannot read {self._final_path}, and leaves it: {error}")
+            return False
+        return not self._can_take_stored_final()
+
+    def _can_take_stored_final(self) -> bool:
+        """Returns whether a peer of this group has stored a model that is no worse."""
+        if self._final_path is None:
+            return False
+        try:
+            description = shards.read_header(self._final_path)[0].description
+        except OSError, ValueError:
+            return False
+        final = clock.decode_progress(description.get("progress"))
+        if final is None or final.island == self.progress.island:
+            return False
+        shared = clock.list_islands(self.progress) & clock.list_islands(final)
+        return bool(shared) and not self._is_own_better(description)
+
+    def _adopt_stored_final(self, state: Any, may_serve: bool) -> Any:
+        assert self._final_path is not None
+        try:
+            return self._adopt(self._final_path, state)
+        except (OSError, ValueError) as error:
+            self._warn(f"cannot read {self._final_path}: {error}")
+            self._final_path = None
+            return self._end(state, may_serve) if self.is_done else state
 
     def _check_health(self, state: Any) -> bool:
         """Checks the weights now, as they may have diverged in the last step."""
@@ -131,6 +279,7 @@ class StreamingFinale(Finale):
         return blocks
 
     def _publish(self, state: Any) -> None:
+        """Starts to serve the final model, and stores it if `_must_store`."""
         own = self._planner.candidate
         description = {
             "step": self.step,
@@ -162,11 +311,13 @@ class StreamingFinale(Finale):
             self._peers.streams.send(peer, encode_message(block))
             self._served_at = time.monotonic()
 
-    def _serve(self, state: Any) -> None:
+    def _serve(self) -> None:
+        """Answers the peers while this island does not train."""
         self._receive()
         self._processes.keep_waiting()
 
     def _adopt_from(self, source: str, state: Any) -> Any:
+        """Returns a peer's state, or `state` itself if the transfer fails."""
         try:
             with tempfile.TemporaryDirectory() as folder:
                 path = Path(folder, "final")
@@ -209,12 +360,13 @@ class StreamingFinale(Finale):
                 deadline = time.monotonic() + DOWNLOAD_SILENCE_S
 
     def _adopt(self, path: Path, state: Any) -> Any:
+        """Loads a serialized state, and moves the clock up to it."""
         index = final_model.open_model(path, self._processes.view.get_model(state))
         own = self._planner.history
         final = self._read_candidate(index.description)
         source = clock.island_name(final.history.progress.island)
         if identity.is_foreign(own, final.history):
-            self._warn_once(statuses.describe_foreign(source))
+            self._warn_once(reports.describe_foreign(source))
         before = self.step
         self._save_replaced(state, before, own, final.history, final.late)
         adopted = identity.adopt_history(own, final.history)
@@ -239,6 +391,7 @@ class StreamingFinale(Finale):
         return Candidate(History(progress, work), late, description.get("debt", 0.0))
 
     def _is_own_better(self, description: dict[str, Any]) -> bool:
+        """Returns whether to decline the final model that has this description."""
         final = self._read_candidate(description)
         own = self._planner.candidate
         # An island that declines a model then skips to the end. The debt of that skip
@@ -257,6 +410,7 @@ class StreamingFinale(Finale):
         return True
 
     def _awaits_peers(self) -> bool:
+        """Returns whether an island that has finished waits for a better model."""
         is_outranked = self._was_declined or not self.own_standing.is_healthy
         if not (self.is_done and is_outranked):
             return False
@@ -315,6 +469,12 @@ class StreamingFinale(Finale):
             else:
                 return folder / name
         return None
+
+    def _report(self, text: str) -> None:
+        self._log(f"island    {self._name} {text}")
+
+    def _warn(self, text: str) -> None:
+        logger.warning(f"island {self._name} {text}")
 
     def _warn_once(self, text: str) -> None:
         if text not in self._warnings:

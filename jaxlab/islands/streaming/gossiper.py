@@ -15,7 +15,8 @@ import numpy as np
 from jaxlab.islands.streaming import actions, outer_rates
 from jaxlab.islands.streaming.messages import Close, GossipMessage, encode_message
 from jaxlab.islands.streaming.neighbors import Neighbors
-from jaxlab.islands.streaming.planner import Outcome, Plan, Planner
+from jaxlab.islands.streaming.plan import Outcome, Plan
+from jaxlab.islands.streaming.planner import Planner
 
 RunActions = Callable[[Any, list[actions.Action]], tuple[Any, list[jax.Array | None]]]
 """Maps a train state and actions to the new state, and to each action's result."""
@@ -54,7 +55,7 @@ class Gossiper:
         room: Mapping[str, int],
         budget: int,
     ) -> Plan:
-        """Plans the work after a step; see `Planner.plan`. Call `run` with it next."""
+        """Plans the work after a step; see `Planner.make_plan`. Call `run` next."""
         for action, result in self._results:
             if isinstance(action, actions.Exchange | actions.TakeEstimate):
                 *checks, distance = np.asarray(result).tolist()
@@ -63,12 +64,12 @@ class Gossiper:
                 self.planner.record_outcome(action.slot, action.fragment, outcome)
             elif isinstance(action, actions.MeasureNorm):
                 self.planner.record_norm(float(result))
-        return self.planner.plan(step, neighbors, inbox, room, budget)
+        return self.planner.make_plan(step, neighbors, inbox, room, budget)
 
     def run(self, plan: Plan, state: Any) -> tuple[Any, list[Outgoing]]:
         """Dispatches a plan; returns the new state and the messages to send."""
         # An island that is alone has no outer momentum, and keeps its optimizer's.
-        lookahead = self._lookahead if self.planner.has_gain else 0.0
+        lookahead = self._lookahead if self.planner.fragments.has_gain else 0.0
         # Removing momentum needs the optimizer's update, which is the change of the
         # parameters between the end of one call and the start of the next.
         before = []

@@ -16,13 +16,14 @@ from jaxlab.islands import clock
 from jaxlab.islands.clock import Progress
 from jaxlab.islands.streaming import actions, final_model
 from jaxlab.islands.streaming.budget import TimeBudget
-from jaxlab.islands.streaming.finale import BLOCK_BYTES, GroupOptions, StreamingFinale
+from jaxlab.islands.streaming.finale import BLOCK_BYTES, Finale, GroupOptions
 from jaxlab.islands.streaming.gossiper import Gossiper, Outgoing
 from jaxlab.islands.streaming.joining import MAX_FETCHES
 from jaxlab.islands.streaming.messages import encode_message
 from jaxlab.islands.streaming.neighbors import Neighbors, choose_neighbors
 from jaxlab.islands.streaming.outer_rates import Tuning
-from jaxlab.islands.streaming.planner import Plan, Planner
+from jaxlab.islands.streaming.plan import Plan
+from jaxlab.islands.streaming.planner import Planner
 from jaxlab.islands.streaming.processes import Processes
 from jaxlab.islands.streaming.report import LinkMeter, build_report
 from jaxlab.islands.streaming.shared_files import SharedFiles
@@ -65,7 +66,7 @@ class Follower:
         """Does nothing, since only process 0 is connected."""
 
 
-class StreamingGroup(StreamingFinale):
+class StreamingGroup(Finale):
     """Keeps an island on its group's model. Other processes use a `Follower`."""
 
     def __init__(

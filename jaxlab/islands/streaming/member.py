@@ -13,7 +13,7 @@ import jax.numpy as jnp
 
 from jaxlab.core.state import State, bypass_frozen, with_frozen
 from jaxlab.islands import bootstrap, clock, data_offset, lineage
-from jaxlab.islands.run_connection import connect_run, locate_final
+from jaxlab.islands.run_connection import build_profile, fingerprint_program
 from jaxlab.islands.skipped_steps import SkippedSteps, advance_schedules
 from jaxlab.islands.streaming import identity
 from jaxlab.islands.streaming.arrays import Arrays, GossipArrays, Programs
@@ -23,7 +23,7 @@ from jaxlab.islands.streaming.inner_momentum import measure_inner_momentum
 from jaxlab.islands.streaming.processes import Pause, Processes, StateView, name_leaves
 from jaxlab.islands.streaming.recovery import reset_moments
 from jaxlab.islands.streaming.report import report_to_metrics
-from jaxlab.islands.transport.connect import NetworkPeers
+from jaxlab.islands.transport.connect import NetworkPeers, connect_island
 from jaxlab.optim import weight_copies
 from jaxlab.optimizers import find_momentum
 from jaxlab.parallel.multihost import broadcast_from_process_0, create_on_process_0
@@ -50,8 +50,11 @@ class IslandStrategy(DataParallel):
     def open_peers(self, *arguments: Any) -> contextlib.AbstractContextManager[NoPeers]:
         """Joins the group on every process; see `Strategy.open_peers`."""
         program, _, description, log = arguments
-        final_path = locate_final(self.settings, program, description)
-        connect = partial(connect_run, self.settings, program, description)
+        fingerprint = fingerprint_program(program, description)
+        profile = build_profile(self.settings, program, description)
+        where = self.settings.rendezvous
+        final_path = bootstrap.locate_final(where, fingerprint, profile)
+        connect = partial(connect_island, self.settings, fingerprint, profile)
         peers = create_on_process_0(connect)
         name = self.settings.resolved_name()
         member = StreamingMember(name, program, peers, final_path, log)

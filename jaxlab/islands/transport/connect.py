@@ -26,7 +26,7 @@ from jaxlab.islands.membership.rendezvous import (
 )
 from jaxlab.islands.transport import addresses
 from jaxlab.islands.transport.io_thread import IOThread
-from jaxlab.islands.transport.shared_streams import SharedStreams
+from jaxlab.islands.transport.streams import Streams
 from jaxlab.system import channel, logs
 from jaxlab.system.files import require_local
 
@@ -103,7 +103,7 @@ def connect_peers(
     keys = keys._replace(address=endpoint)
     io_thread = IOThread(keys, incarnation, lease.relayed, max_mbit)
     lease = lease._replace(address=forwarded or io_thread.address)
-    entry = profiles.attach_profile(leases.encode_lease(lease), profile)
+    entry = leases.encode_lease(lease, profile)
     try:
         if name in observed:  # take over a dead island's lease
             store.write(name, entry)
@@ -113,6 +113,20 @@ def connect_peers(
         io_thread.leave()
         raise
     return NetworkPeers(io_thread, store, lease, observed, profile, entries)
+
+
+def connect_island(settings: Any, fingerprint: str, profile: Profile) -> NetworkPeers:
+    """Calls `connect_peers` with the settings of an `Island`."""
+    return connect_peers(
+        settings.rendezvous,
+        settings.resolved_name(),
+        fingerprint,
+        address=settings.address,
+        relay=settings.relay,
+        key=settings.key,
+        profile=profile,
+        max_mbit=float(settings.max_mbit),
+    )
 
 
 def load_group_keys(where: str, key: str = "") -> channel.Keys:
@@ -222,7 +236,7 @@ class NetworkPeers:
         return self._lease.id
 
     @property
-    def streams(self) -> SharedStreams:
+    def streams(self) -> Streams:
         """The streams of messages to the peers, by their IDs."""
         return self._io_thread.streams
 
@@ -281,15 +295,17 @@ class NetworkPeers:
         last = time.monotonic()
         interval = self._lease.term / leases.RENEWALS_PER_TERM
         while not self._left.wait(interval):
-            stats = self._io_thread.stats._asdict() | {"tickets": self._num_tickets()}
-            self._lease = self._lease._replace(beat=self._lease.beat + 1, **stats)
+            self._lease = self._lease._replace(
+                beat=self._lease.beat + 1,
+                sent=self._io_thread.sent_bytes,
+                received=self._io_thread.received_bytes,
+                tickets=self._num_tickets(),
+            )
             try:
                 entries = self._store.read()
                 if self._fail_if_replaced(entries.get(self._lease.name, b"")):
                     return
-                entry = leases.encode_lease(self._lease)
-                entry = profiles.attach_profile(entry, self._profile)
-                entry = leases.attach_report(entry, self._report)
+                entry = leases.encode_lease(self._lease, self._profile, self._report)
                 self._store.write(self._lease.name, entry)
                 now = time.monotonic()
                 # A pause of this host or an outage of the store must not age leases.

@@ -1,6 +1,7 @@
 """The thread that performs all network I/O with the other islands."""
 
 import contextlib
+import math
 import queue
 import socket
 import threading
@@ -8,25 +9,17 @@ import time
 from collections.abc import Callable, Collection, Mapping
 from concurrent.futures import Future, wait
 from functools import partial
-from typing import NamedTuple
 
 from jaxlab.islands.membership.leases import Lease
 from jaxlab.islands.transport import ending, messages, relay
 from jaxlab.islands.transport.reachability import Reachability
-from jaxlab.islands.transport.shared_streams import SharedStreams
+from jaxlab.islands.transport.streams import Streams
 from jaxlab.system import channel, logs
 
 logger = logs.get_logger(__name__)
 
 POLL_S = 0.5
 """The longest wait for a packet, after which timers are checked."""
-
-
-class TransportStats(NamedTuple):
-    """The fields of `Lease` that the I/O thread maintains."""
-
-    sent: int = 0
-    received: int = 0
 
 
 class IOThread:
@@ -45,7 +38,8 @@ class IOThread:
         """Names of the live peers, by incarnation ID."""
         self._ignored: set[str] = set()
         """Incarnation IDs of peers that have left."""
-        self.streams = SharedStreams(max_mbit, lambda: self._call_soon(lambda _: None))
+        max_rate = max_mbit * 1e6 / 8 or math.inf
+        self.streams = Streams(max_rate, wake=lambda: self._call_soon(lambda _: None))
         self._peer_ids: dict[str, str] = {}
         """The ID of each live peer's stream, by name; replaced, never changed."""
         self.reachability = Reachability(logger.warning)
@@ -53,11 +47,12 @@ class IOThread:
         self._ending = ending.State()
         self.is_ending = False
         """Whether a live peer has reached the last step."""
-        self._leaving = False
+        self._leaving = threading.Event()
         self._callbacks = queue.SimpleQueue[Callable[[float], None]]()
         self._wakeup = socket.socketpair()
         self._error: BaseException | None = None
-        self.stats = TransportStats()
+        self.sent_bytes = 0
+        self.received_bytes = 0
         ready: Future[str] = Future()
         run = partial(
             self._run, relay.open_transport(keys, incarnation, relayed), ready
@@ -102,11 +97,7 @@ class IOThread:
 
     def leave(self) -> None:
         """Stops the thread after it has sent `Bye` to the peers."""
-
-        def begin(now: float) -> None:
-            self._leaving = True
-
-        self._call_soon(begin)
+        self._call_soon(lambda _: self._leaving.set())
         self._thread.join()
 
     def fail(self, error: BaseException) -> None:
@@ -130,7 +121,7 @@ class IOThread:
         try:
             with sockets as self._transport:
                 ready.set_result(self._transport.address)
-                while not self._leaving:
+                while not self._leaving.is_set():
                     self._poll()
                 self._send([(messages.BROADCAST, messages.Bye())])
         except BaseException as error:
@@ -164,7 +155,7 @@ class IOThread:
             if peer in names:
                 self._send([(names[peer], packet)])
             if isinstance(packet, messages.Chunk):
-                self._increment_stats(sent=len(packet.data))
+                self.sent_bytes += len(packet.data)
 
     def _set_peers(self, peers: Mapping[str, Lease], expired: Collection[str]) -> None:
         live_peers = {k: v for k, v in peers.items() if v.life not in self._ignored}
@@ -194,7 +185,7 @@ class IOThread:
         if isinstance(packet, messages.Chunk | messages.Ack):
             self.streams.handle_packet(self._peers[name].id, packet)
             if isinstance(packet, messages.Chunk):
-                self._increment_stats(received=len(packet.data))
+                self.received_bytes += len(packet.data)
         elif isinstance(packet, messages.Stage):
             self._ending, outbox = ending.handle_packet(self._ending, name, packet, now)
             self._send(outbox)
@@ -202,10 +193,6 @@ class IOThread:
             # Its lease outlives this message for a moment.
             self._ignored.add(self._peers[name].life)
             self._remove_peer(name)
-
-    def _increment_stats(self, **deltas: int) -> None:
-        old = self.stats._asdict()
-        self.stats = self.stats._replace(**{k: old[k] + n for k, n in deltas.items()})
 
     def _send(self, outbox: messages.Outbox) -> None:
         for name, packet in outbox:

@@ -1,4 +1,4 @@
-"""The five phases of `Planner.plan`, as functions that update its `State`.
+"""The five phases of `Planner.make_plan`, as functions that update its `State`.
 
 Each module also handles the messages and results of its subject, whenever they arrive.
 """

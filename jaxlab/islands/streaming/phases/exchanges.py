@@ -4,7 +4,7 @@ import collections
 import math
 
 from jaxlab.islands import clock
-from jaxlab.islands.streaming import actions, joining, outer_rates, standing, statuses
+from jaxlab.islands.streaming import actions, joining, outer_rates, standing
 from jaxlab.islands.streaming.edge import Edge, Pending, smooth
 from jaxlab.islands.streaming.messages import GossipMessage, Refusal, Reply, Request
 from jaxlab.islands.streaming.phases import neighborhood, reports
@@ -242,7 +242,7 @@ def _reject(state: State, edge: Edge) -> None:
         edge.is_suspect = True
         edge.exchanged_at.clear()
         edge.paused_until = state.step + math.ceil(PAUSE_FACTOR * state.far_steps)
-        state.plan.warnings.append(statuses.describe_rejection(edge))
+        state.plan.warnings.append(reports.describe_rejection(edge))
 
 
 def _is_valid_reply(reply: Reply) -> bool:

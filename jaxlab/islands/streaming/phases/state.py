@@ -14,11 +14,12 @@ from jaxlab.islands.streaming.speed import SpeedMeter
 
 
 class State:
-    """One island's side of the protocol; `Planner` describes the fields it exposes."""
+    """One island's side of the protocol, which `Planner` advances."""
 
     def __init__(
         self, peer: str, progress: Progress, sizes: Sizes, tuning: Tuning
     ) -> None:
+        """`peer` is the ID under which the neighbors know this island."""
         # Fixed before the first plan.
         self.peer = peer
         self.sizes = sizes
@@ -30,10 +31,13 @@ class State:
         self.progress = progress
         self.standing = standing.start_standing(progress)
         self.edges: dict[str, Edge] = {}
+        """The neighbors, by peer ID."""
         self.fragments = Fragments(sizes.fragments, progress.step, tuning)
         self.joiner = joining.Joiner(sizes.fragments, sizes.has_shared)
         self.speed = SpeedMeter(progress.step)
         self.counts = collections.Counter[str]()
+        """The totals of "exchanges", "alone", "restarts", "mismatches", "rejected",
+        "refused", "skipped" and "adoptions"."""
         self.requests_sent = 0
         self.plan = Plan()
         """The plan so far, whose actions are later run on the arrays in sequence."""
