@@ -33,10 +33,16 @@ def environment(**more):
 class Job:
     """A supervised job in a folder."""
 
-    def __init__(self, folder, *options, steps=10**6, processes=3, command=None):
+    def __init__(
+        self, folder, *options, steps=10**6, processes=3, command=None, setup=""
+    ):
+        """`setup` is Python code that the supervisor runs first."""
         self.folder, self.health = folder, folder / "health"
         worker = command or [sys.executable, str(WORKER), str(folder), str(steps)]
         script = [sys.executable, "-m", "jaxlab", "supervise"]
+        if setup:
+            main = "import runpy; runpy.run_module('jaxlab', run_name='__main__')"
+            script[1:3] = "-c", f"{setup}\n{main}"
         # JAX catches SIGTERM, so these workers do not exit on it.
         flags = ["--health", str(self.health), "--grace", "1"]
         if "--hosts" not in options:

@@ -1,6 +1,6 @@
 """Supervises a real job that hangs, or is only slow, in each phase.
 
-The phases' timeouts are the defaults, so the jobs run side by side, and mostly wait.
+The phases' timeouts are half the defaults. The jobs mostly wait, so they run together.
 `tests/health/supervisor/test_guarantee.py` simulates every phase and sign of progress.
 """
 
@@ -23,8 +23,14 @@ MORE_PHASES = {
     "slow": ("compilation", "checkpoint"),
 }
 """Each slow phase shows another sign of progress."""
-OPTIONS = {"hang": ("--recovery.evict-after", "50"), "slow": ()}
+OPTIONS = {"hang": ("--recovery.evict-after", "25"), "slow": ()}
 """By default, a job that has not yet saved is restarted 180 s after its diagnosis."""
+HALVE_TIMEOUTS = """
+from jaxlab.health.supervisor.phases import activity, timeouts
+timeouts.MIN_OVERDUE_S /= 2
+timeouts.MIN_PATIENCE_S /= 2
+activity.TRANSFER_WINDOW_S /= 2
+"""
 
 pytestmark = pytest.mark.slow
 
@@ -35,7 +41,7 @@ def make_command(phase, mode):
 
 def start_job(stack, folder, command, *options):
     options += "--sizes", "2", *IGNORE_LOAD.split()
-    job = Job(folder, *options, processes=2, command=command)
+    job = Job(folder, *options, processes=2, command=command, setup=HALVE_TIMEOUTS)
     stack.callback(job.stop)
     return job
 

@@ -25,7 +25,7 @@ from tests.islands.support.wide import Wide
 
 def hold_back(step, state, metrics):  # until the test has seen enough
     if (step > 80 or Path(f"{name}.late").exists()) and not Path("enough").exists():
-        time.sleep(1.2)
+        time.sleep(0.2 if Path("connected").exists() else 1.2)  # a start takes long
 
 name = sys.argv[1]
 Path(f"{name}{os.environ.get('JAX_PROCESS_ID', 0)}.pid").write_text(str(os.getpid()))
@@ -134,6 +134,7 @@ def test_islands_of_two_processes_with_different_meshes_survive_a_kill(tmp_path,
     os.kill(int((tmp_path / "b1.pid").read_text()), signal.SIGKILL)
     log = tmp_path / "b.log"
     wait_for(tmp_path, lambda: log.read_text().count("gossips with a") > 1, a, b)
+    (tmp_path / "connected").touch()
     wait_for(tmp_path, lambda: count("a", "restarts") + count("b", "restarts"), a, b)
     exchanges = count("a", "rounds") - count("a", "alone")
     wait_for(
@@ -162,8 +163,10 @@ for step in island:
     params = island.sync(train_step(params))
     if island.metrics().get("island/rounds", 0) > 16:
         Path(f"{name}.exchanged").touch()
+    if "island/distance" in island.metrics():
+        Path("connected").touch()
     if not Path("enough").exists():
-        time.sleep(0.6)
+        time.sleep(0.1 if Path("connected").exists() else 0.6)
 np.save(f"{name}{jax.process_index()}.npy", process_allgather(params, tiled=True))
 """
 
