@@ -44,8 +44,7 @@ def main(arguments: list[str]) -> None:
     """Analyzes the step times that the command line names."""
     options = parse_options(Analyze, arguments, program_name("analyze"))
     from jaxlab.health.offline.analysis.launches import analyze_trace
-    from jaxlab.health.offline.drawing.figures import make_figure
-    from jaxlab.health.offline.drawing.plot import save_heat_map, save_plot
+    from jaxlab.health.offline.drawing.plot import make_figure, save_heat_map, save_plot
     from jaxlab.health.offline.drawing.text import format_json, format_text
     from jaxlab.health.offline.reading.sources import load_trace
 

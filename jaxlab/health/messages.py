@@ -4,17 +4,22 @@
 |-----------|----------------------|----------|---------------------------------|
 | "who"     |                      | "hello"  | `Hello`                         |
 | "start"   | `Start`              |          |                                 |
-| "end"     | `End`                |          |                                 |
-| "kill"    | `Kill`               | "killed" | `Killed`                        |
+| "end"     | signal               |          |                                 |
+| "kill"    | generation, address  | "killed" | port                            |
 | "tell"    | `DiagnosticsRequest` | "told"   | `stack_report.DiagnosticsReply` |
 | "request" | `actions.Profile`    | "looked" | `ProfileReply`                  |
 | "probe"   | `ProbeRequest`       | "probed" | `ProbeReply`                    |
 | "test"    | `SlotTestRequest`    | "tested" | `SlotTestReply`                 |
-| "ping"    | `Ping`               |          |                                 |
-| "bye"     | `Dismissal`          |          |                                 |
+| "ping"    | saving               |          |                                 |
+| "bye"     | done                 |          |                                 |
 
-"warned" has no body and no reply. Agents also send a "report" (`Report`) several times
-a second, and "failed" (`CommandError`).
+Names in lower case are the keys of a body. `signal` is the name of the signal that asks
+the workers to stop, and `port` is free at `address` for the next coordinator. `saving`
+is whether any rank is saving, for which it may need those of a stopping host. `done`
+means that the job has succeeded.
+
+Agents also send a "report" (`Report`) several times a second, and "failed" with the
+kind of a command that has failed (`what`) and its error (`why`).
 
 The names are sent, so they cannot change. Receivers still validate what they use.
 """
@@ -69,25 +74,6 @@ class Start(TypedDict):
     """Whether to keep a waiting process for each rank."""
     hosts: NotRequired[list[str]]
     """The name of each rank's host, for SLURM's variables."""
-
-
-class End(TypedDict):
-    """A command to ask the workers to stop, with the name of the signal."""
-
-    signal: NotRequired[str]
-
-
-class Kill(TypedDict):
-    """A command to kill the workers, and to find a free port at `address`."""
-
-    generation: int
-    address: str
-
-
-class Killed(TypedDict):
-    """The reply to `Kill`, with a port for the next coordinator."""
-
-    port: int
 
 
 class DiagnosticsRequest(TypedDict):
@@ -151,25 +137,6 @@ class SlotTestReply(TypedDict):
     failure: str
 
 
-class Ping(TypedDict):
-    """Whether any rank is saving, for which it may need those of a stopping host."""
-
-    saving: bool
-
-
-class Dismissal(TypedDict):
-    """A command to exit; `done` means that the job has succeeded."""
-
-    done: bool
-
-
-class CommandError(TypedDict):
-    """The kind of a command that has failed, and its error."""
-
-    what: str
-    why: str
-
-
 class Pauses(TypedDict):
     """A rank's record of its declared pauses."""
 
@@ -179,7 +146,7 @@ class Pauses(TypedDict):
     """The number of computations that pauses have launched."""
     lengths: dict[str, list[float]]
     """The seconds of the latest pauses of each name, oldest first."""
-    has_saved: bool
+    has_saved: NotRequired[bool]
     """Whether a checkpoint holds progress that the step numbers do not show."""
     counts_from_zero: NotRequired[bool]
     """Whether the loop gives no step numbers, so that every attempt has the same."""

@@ -11,7 +11,8 @@ from typing import Any, NotRequired
 
 import numpy as np
 
-from jaxlab.health.messages import LoopStatus, Pauses, ProcessStatus
+from jaxlab.health.decoding import decode
+from jaxlab.health.messages import LoopStatus, ProcessStatus
 from jaxlab.health.types import (
     Diagnosis,
     JobStatus,
@@ -36,8 +37,6 @@ REQUEST_FILE = "request.json"
 """Beside the status file: a profile request to all ranks."""
 RESPONSE_FILE = "looked.json"
 """Beside the status file: rank 0's response to a profile request."""
-WARNED_FILE = "warned"
-"""Beside the status file: touched when the supervisor warns of a slowdown or hang."""
 MAX_PROFILE_STEPS = 20
 """Maximum number of profiled steps; the first only marks the start of the second."""
 MAX_UNREPORTED_STEPS = 64
@@ -95,35 +94,12 @@ class AgentInfo:
     devices: SlotDevices = SlotDevices()
 
 
-def _parse_int(value: object) -> int:
-    """Validates an integer that both int64 and float64 can hold."""
-    if not isinstance(value, int) or abs(value) >= 2**53:
-        raise ValueError(f"expected an integer below 2**53, got {type(value).__name__}")
-    return int(value)
-
-
-def _parse_float(value: object) -> float:
-    if not isinstance(value, int | float) or not abs(value) < 1e300:
-        raise ValueError(f"expected a finite number, got {type(value).__name__}")
-    return float(value)
-
-
 def parse_hello(sender: bytes, body: Mapping[str, Any], now: float) -> AgentInfo:
     """Parses a `Hello`; raises KeyError, TypeError or ValueError if invalid."""
-    platform, number, is_exact = dict(body).get("devices", SlotDevices())
-    return AgentInfo(
-        sender,
-        str(body["instance"]),
-        _parse_int(body["slots"]),
-        str(body["address"]),
-        _parse_int(body["probe"]),
-        _parse_int(body["port"]),
-        [(_parse_int(g), _parse_int(rank)) for g, rank in body["running"]],
-        now,
-        str(body.get("node", "")),
-        tuple(map(str, body.get("gpus", ()))),
-        SlotDevices(str(platform), max(_parse_int(number), 1), bool(is_exact)),
-    )
+    known = {"sender": sender, "last_seen": now, "probe_port": body["probe"]}
+    agent: AgentInfo = decode(AgentInfo, {**body, **known})
+    agent.devices = agent.devices._replace(number=max(agent.devices.number, 1))
+    return agent
 
 
 def parse_worker_report(
@@ -134,54 +110,18 @@ def parse_worker_report(
     The entry gives times as ages, which are subtracted from `now`. A malformed one
     raises KeyError, TypeError or ValueError.
     """
-    code = entry["code"]
-    state = WorkerState(
-        pid=_parse_int(entry["pid"]),
-        code=None if code is None else _parse_int(code),
-        exited=bool(entry.get("exited", code is not None)),
-        finished=bool(entry.get("finished")),
-        timeout=_parse_float(entry.get("timeout", 0)),
-        stopped=bool(entry["stopped"]),
-        traced=bool(entry.get("traced")),
-        listens=bool(entry.get("listens")),
-        asked=bool(entry.get("asked")),
-        unread=bool(entry.get("unread")),
-        written=_parse_int(entry.get("written", 0)),
-        is_unjoined=bool(entry.get("is_unjoined")),
-        told=now,
-    )
+    defaults = dict.fromkeys(("finished", "timeout", "traced", "listens", "asked"), 0)
+    entry = {**defaults, "exited": entry["code"] is not None, **entry}
+    state = WorkerState(**decode(ProcessStatus, entry), told=now)
     if "heartbeat" not in entry:
         return state, []
-    state["heartbeat"] = now - _parse_float(entry["heartbeat"])
-    state["progress"] = now - _parse_float(entry["progress"])
-    if "used" in entry:
-        state["used"] = _parse_float(entry["used"])
-    if "saved" in entry:
-        state["saved"] = now - _parse_float(entry["saved"])
-    if "pauses" in entry:
-        state["pauses"] = _parse_pauses(entry["pauses"])
-    state["enter_seq"] = _parse_int(entry["enter_seq"])
-    state["exit_seq"] = _parse_int(entry["exit_seq"])
-    state["step"] = _parse_int(entry["step"])
-    state["phase"] = Phase(_parse_int(entry["phase"])).value
-    samples = []
-    for step, start, enter, leave, phase, *seconds in entry["samples"]:
-        times = _parse_float(start), _parse_float(enter), _parse_float(leave)
-        extra = _parse_int(phase), *map(_parse_float, seconds)
-        samples.append(RankSample(_parse_int(step), *times, *extra))
-    return state, samples
-
-
-def _parse_pauses(pauses: Pauses) -> Pauses:
-    lengths = dict(pauses["lengths"])
-    return Pauses(
-        name=str(pauses["name"]),
-        launches=_parse_int(pauses["launches"]),
-        has_saved=bool(pauses.get("has_saved")),
-        counts_from_zero=bool(pauses.get("counts_from_zero")),
-        is_busy=bool(pauses.get("is_busy")),
-        lengths={str(name): [*map(_parse_float, x)] for name, x in lengths.items()},
-    )
+    loop = decode(LoopStatus, entry)
+    if missing := {"progress", "enter_seq", "exit_seq", "phase", "step"} - {*loop}:
+        raise KeyError(*missing)
+    for name in {"heartbeat", "progress", "saved"} & {*loop}:
+        loop[name] = now - loop[name]
+    loop["phase"] = Phase(loop["phase"]).value
+    return state | loop, decode(list[RankSample], entry["samples"])
 
 
 def merge_rank_state(previous: WorkerState | None, update: WorkerState) -> WorkerState:
@@ -326,14 +266,14 @@ def decode_delays(cells: object) -> np.ndarray:
     TypeError or ValueError if the value is malformed.
     """
 
-    def decode(cell: object, depth: int = 0) -> float | list[Any]:
+    def decode_cell(cell: object, depth: int = 0) -> float | list[Any]:
         if isinstance(cell, list) and depth < 2:
-            return [decode(c, depth + 1) for c in cell]
+            return [decode_cell(c, depth + 1) for c in cell]
         if cell is None or cell == "inf":
             return math.nan if cell is None else math.inf
-        return _parse_float(cell)
+        return decode(float, cell)
 
-    return np.array(decode(cells), float)
+    return np.array(decode_cell(cells), float)
 
 
 def encode_delays(delay: np.ndarray) -> list[Any]:

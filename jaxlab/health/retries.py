@@ -6,8 +6,7 @@ without getting further. If there is no way to tell, it is restarted as a loop w
 """
 
 import math
-from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 SAME_TIME_S = 10.0
 SAME_TIME_FRACTION = 0.1
@@ -163,15 +162,3 @@ def _describe_point(attempt: Attempt) -> str:
     if attempt.step is None:
         return f"after about {attempt.seconds:.0f} s"
     return "before its first step" if attempt.step < 0 else f"at step {attempt.step}"
-
-
-def from_json(fields: Sequence[Any]) -> Retries:
-    """Restores `Retries` from JSON, in which its tuples are lists."""
-    stored = Retries(*fields)
-    failures = []
-    for row, time in fields[2]:
-        attempt = Attempt(*row)
-        attempt = attempt._replace(counters=tuple(attempt.counters))
-        failures.append(Failure(attempt, time))
-    counters = tuple(map(tuple, stored.counters))
-    return stored._replace(failures=tuple(failures), counters=counters)

@@ -30,6 +30,7 @@ from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple
 
 from jaxlab.health import retries
+from jaxlab.health.decoding import decode
 from jaxlab.health.retries import Attempt, Retries
 from jaxlab.health.types import Diagnosis, Kind
 from jaxlab.system.auto import AutoFields, auto, is_auto
@@ -712,25 +713,5 @@ def to_json(job: Job) -> dict[str, Any]:
 
 def from_json(rows: Mapping[str, Any]) -> Job:
     """Restores a job from the result of `to_json`."""
-
-    def read_slots(entries: Sequence[Any]) -> tuple[Slot, ...]:
-        return tuple(Slot(*slot) for slot in entries)
-
-    def read_timed_slots(entries: Sequence[Any]) -> tuple[tuple[Slot, float], ...]:
-        return tuple((Slot(*slot), at) for slot, at in entries)
-
-    return Job(
-        members=read_slots(rows["members"]),
-        spares=read_slots(rows["spares"]),
-        generation=int(rows["generation"]),
-        evicted=read_timed_slots(rows["evicted"]),
-        crashes=read_timed_slots(rows["crashes"]),
-        restarts=tuple((at, step) for at, step in rows["restarts"]),
-        evictions=tuple(rows.get("evictions", ())),
-        patience=float(rows.get("patience", 0.0)),
-        retries=retries.from_json(rows.get("retries", Retries())),
-        probation=read_slots(rows.get("probation", ())),
-        barred=read_slots(rows.get("barred", ())),
-        corrupt=read_slots(rows.get("corrupt", ())),
-        workload=tuple((rank, seconds) for rank, seconds in rows.get("workload", ())),
-    )
+    transient = "suspicion", "asked", "suspects", "has_checkpoints", "absent"
+    return decode(Job, {k: x for k, x in rows.items() if k not in transient})

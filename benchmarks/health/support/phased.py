@@ -136,10 +136,10 @@ class PhasedCluster(Hosts):
         stack = [frame, (self._stage.name, "train.py", 100)]
         process = 1, "python", "S", work.wchan, [("main", stack)]
         cpu = counts["cores"] + BACKGROUND_CORES * self.now
-        stats = cpu, 0.0, counts["prints"] + self.now
-        total = counts["bytes"] + BACKGROUND_BYTES_PER_S * self.now
+        stats = cpu, 0.0, int(counts["prints"] + self.now)
+        total = int(counts["bytes"] + BACKGROUND_BYTES_PER_S * self.now)
         row = rank, [process], ("", [], [], False), stats
-        return {"ranks": [row], "transfers": [(rank, (total, counts["prints"]))]}
+        return {"ranks": [row], "transfers": [(rank, (total, int(counts["prints"])))]}
 
     def advance(self) -> dict[str, dict[str, Any]]:
         """Runs for a tick, or to the end of the stage."""

@@ -1,7 +1,6 @@
 """The hardware and kernel events that agents report, and their severities."""
 
-from collections.abc import Mapping
-from typing import Any, Literal, NamedTuple, get_args
+from typing import Literal, NamedTuple
 
 Verdict = Literal["broken", "failed", "slowed", "note"]
 """Severity: "broken" (the vendor calls it fatal, or prescribes a reset), "failed" (it
@@ -34,14 +33,3 @@ class Rule(NamedTuple):
     verdict: Verdict
     text: str
     min_increase: int = 0
-
-
-def parse_event(row: Mapping[str, Any]) -> HardwareEvent:
-    """Parses a reported event; raises KeyError, TypeError or ValueError if invalid."""
-    slot = row.get("slot")
-    pid = row.get("pid")
-    if any(n is not None and type(n) is not int for n in (slot, pid)):
-        raise ValueError("a hardware event's slot and pid must be integers")
-    if row["verdict"] not in get_args(Verdict):
-        raise ValueError(f"a hardware event's verdict must be in {get_args(Verdict)}")
-    return HardwareEvent(str(row["kind"]), str(row["text"]), row["verdict"], slot, pid)

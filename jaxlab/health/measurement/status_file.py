@@ -54,7 +54,8 @@ class RankState(NamedTuple):
     monotonic clock. `enter_seq` and `exit_seq` count the collectives entered and left.
     `count` is the number of samples so far; `samples` has the latest ones, oldest
     first. `started` is the process's start time in clock ticks since boot (0 if
-    unknown), which detects reuse of `pid`.
+    unknown), which detects reuse of `pid`. `saved` is when the rank last began a
+    checkpoint; None if it has declared none.
     """
 
     rank: int
@@ -68,6 +69,7 @@ class RankState(NamedTuple):
     phase: int
     count: int
     samples: list[RankSample]
+    saved: float | None
 
 
 def _pack_with_crc(layout: struct.Struct, *values: object) -> bytes:
@@ -96,13 +98,6 @@ def write_state(mapped: mmap.mmap, sequence: int, state: State) -> None:
     _write_with_crc(mapped, _SLOT_OFFSETS[sequence % 2], _SLOT, sequence, *state)
     if state.phase == Phase.CHECKPOINT:  # which may be too short for a reader to see
         _write_with_crc(mapped, _SAVED_OFFSET, _SAVED, state.progress)
-
-
-def read_checkpoint_time(path: str | Path) -> float | None:
-    """Returns when the rank last began a checkpoint; None if it has declared none."""
-    with open(path, "rb") as file:
-        values = _unpack_with_crc(_SAVED, file.read(_RING_OFFSET)[_SAVED_OFFSET:])
-    return values[0] if values else None
 
 
 def write_sample(mapped: mmap.mmap, index: int, ring: int, sample: RankSample) -> None:
@@ -183,4 +178,5 @@ def read_status_file(path: str | Path, since: int | None = None) -> RankState:
                     samples.append(RankSample(*entry[1:]))
                 else:  # the writer has wrapped around; older samples would leave a gap
                     samples.clear()
-    return RankState(rank, pid, started, *state, samples)
+    (saved,) = _unpack_with_crc(_SAVED, head[_SAVED_OFFSET:]) or (None,)
+    return RankState(rank, pid, started, *state, samples, saved)

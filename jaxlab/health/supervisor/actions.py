@@ -70,11 +70,6 @@ class CheckSlot(NamedTuple):
     slot: Slot
 
 
-@dataclass(frozen=True)
-class AnnounceWarning:
-    """Keeps the program's monitor from repeating a warning."""
-
-
 class DrainOutput(NamedTuple):
     """Displays the rest of rank 0's output, for up to `seconds`."""
 
@@ -115,7 +110,6 @@ Effect = (
     | Kill
     | Profile
     | CheckSlot
-    | AnnounceWarning
     | DrainOutput
     | Record
     | RecordDelays

@@ -8,7 +8,8 @@ from collections.abc import Mapping, Sequence
 from signal import SIGKILL
 from typing import Any, NamedTuple
 
-from jaxlab.health.hardware.events import OOM_KIND, HardwareEvent, Verdict, parse_event
+from jaxlab.health.decoding import decode
+from jaxlab.health.hardware.events import OOM_KIND, HardwareEvent, Verdict
 from jaxlab.health.protocol import AgentInfo, RankStates
 from jaxlab.health.steer import SLOW_KINDS, Action, Job, Slot, SteerConfig, next_members
 from jaxlab.health.supervisor.actions import Record
@@ -54,7 +55,7 @@ def parse_host_events(
     host: str, agent: AgentInfo, report: Mapping[str, Any]
 ) -> list[HostEvent]:
     """Parses a report's events; raises KeyError, TypeError or ValueError if invalid."""
-    events = map(parse_event, report.get("facts", ()))
+    events = decode(list[HardwareEvent], report.get("facts", ()))
     gpus = count_slot_gpus(len(agent.gpus), agent.slots)
     return [HostEvent(host, agent.node, agent.slots, event, gpus) for event in events]
 

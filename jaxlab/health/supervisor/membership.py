@@ -309,7 +309,7 @@ class Roster:
         """Kills all workers with SIGKILL, since JAX ignores SIGTERM in a collective."""
         self._killed = set()
         for _, agent in self._live_agents():
-            body = messages.Kill(generation=self._generation, address=agent.address)
+            body = {"generation": self._generation, "address": agent.address}
             self._channel.send("kill", body, agent.sender)
         expected = {host for host, _ in self._live_agents()}
         self.receive_until(lambda: expected <= self._killed, HOST_TIMEOUT_S)
@@ -320,8 +320,7 @@ class Roster:
         An agent whose host is stopping then waits before it kills its workers, since
         the save may need those workers.
         """
-        is_saving = self.ranks.is_saving(self._clock())
-        self.broadcast("ping", messages.Ping(saving=is_saving))
+        self.broadcast("ping", {"saving": self.ranks.is_saving(self._clock())})
 
     def start_slot_test(self, slot: Slot) -> None:
         """Has an idle slot tested; the result arrives in `slot_results`."""

@@ -11,7 +11,6 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from jaxlab.health import messages
 from jaxlab.health.steer import Job
 from jaxlab.health.supervisor import actions, dumps, root_cause
 from jaxlab.health.supervisor.context import Context, Settings
@@ -86,7 +85,7 @@ class Supervisor:
             raise
         finally:
             self._write_status(outcome)
-            self._roster.broadcast("bye", messages.Dismissal(done=outcome == "done"))
+            self._roster.broadcast("bye", {"done": outcome == "done"})
 
     def stop(self, reason: str) -> None:
         """Requests a graceful stop; safe to call from a signal handler.
@@ -145,15 +144,13 @@ class Supervisor:
                 self._launcher.launch(job, reason, elapsed, account.step)
                 self._published_at = -math.inf
             case actions.Signal(name):
-                roster.broadcast("end", messages.End(signal=name))
+                roster.broadcast("end", {"signal": name})
             case actions.Kill():
                 roster.kill_workers()
             case actions.Profile():
                 roster.broadcast("request", action._asdict())
             case actions.CheckSlot(slot):
                 roster.start_slot_test(slot)
-            case actions.AnnounceWarning():
-                roster.broadcast("warned", {})
             case actions.DrainOutput(seconds):
                 roster.drain_output(seconds)
             case actions.Record(event, text, fields):

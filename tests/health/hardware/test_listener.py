@@ -15,8 +15,9 @@ import pytest
 from hypothesis import given, settings
 
 from jaxlab.health import drain
+from jaxlab.health.decoding import decode
 from jaxlab.health.hardware import counters, nvml
-from jaxlab.health.hardware.events import OOM_KIND, parse_event
+from jaxlab.health.hardware.events import OOM_KIND, HardwareEvent
 from jaxlab.health.hardware.kernel_log import KernelLog, parse_line
 from jaxlab.health.hardware.listener import (
     COUNTER_PERIOD_S,
@@ -77,7 +78,7 @@ def test_parse_line_survives_any_input(words, data):
     if event is not None:
         assert event.text.isprintable()
         sent = json.loads(json.dumps(event._asdict()))
-        assert parse_event(sent) == event._replace(bus="")
+        assert decode(HardwareEvent, sent) == event
 
 
 @pytest.mark.parametrize(
@@ -92,7 +93,7 @@ def test_parse_line_survives_any_input(words, data):
 )
 def test_malformed_event_is_rejected(row):
     with pytest.raises((KeyError, TypeError, ValueError)):
-        parse_event(row)
+        decode(HardwareEvent, row)
 
 
 def test_kernel_log_yields_only_new_messages(tmp_path):

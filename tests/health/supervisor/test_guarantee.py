@@ -181,8 +181,8 @@ def test_bursts_of_a_background_thread_do_not_hide_a_hang(name):
         def diagnose(self, host):
             reply = super().diagnose(host)
             [(rank, (total, written))] = reply["transfers"]
-            reply["transfers"] = [(rank, (total + self.now // 15 * 90_000, written))]
-            return reply
+            total += int(self.now // 15) * 90_000
+            return reply | {"transfers": [(rank, (total, written))]}
 
     stage = Stage(name, phased.BLOCKED, 1.0, 1)
     job = WithSystemMonitor(make_job(stage, hang=BLOCKED, waits_in_step=True).script)

@@ -56,11 +56,12 @@ def test_restart_costs_the_startup_and_the_unsaved_work():
 def test_status_file_remembers_the_last_checkpoint(tmp_path):
     path = tmp_path / "status"
     with contextlib.closing(status_file.create_status_file(path, 0, 4)) as mapped:
-        assert status_file.read_checkpoint_time(path) is None
+        status_file.write_state(mapped, 0, status_file.State(0.0, 0.0, 0, 0, 0, 0, 0))
+        assert status_file.read_status_file(path).saved is None
         for i, phase in enumerate((Phase.CHECKPOINT, Phase.STEP, Phase.STEP), 1):
             state = status_file.State(0.0, 10.0 * i, 0, 0, 0, phase, 0)
             status_file.write_state(mapped, i, state)
-    assert status_file.read_checkpoint_time(path) == 10.0
+    assert status_file.read_status_file(path).saved == 10.0
 
 
 @pytest.mark.parametrize(

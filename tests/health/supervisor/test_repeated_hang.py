@@ -56,7 +56,7 @@ def test_each_sign_of_progress_spares_a_long_step(sign):
                 threads = []
             if sign == "cpu":
                 stats = self.now, 0, 0
-            total = 10**6 * self.now * (sign == "bytes")
+            total = int(10**6 * self.now) * (sign == "bytes")
             row = rank, [(*process[:-1], threads)], tail, stats
             return {"ranks": [row], "transfers": [(rank, (total, 0))]}
 

@@ -3,6 +3,7 @@
 Shape suffixes in names: t is the step, c the column, n the rank.
 """
 
+import io
 import itertools
 import math
 from collections.abc import Sequence
@@ -10,12 +11,14 @@ from typing import Any
 
 import numpy as np
 
+from jaxlab import storage
+from jaxlab.errors import ConfigError, UserError
 from jaxlab.health.detectors.step_times import heat_map
 from jaxlab.health.detectors.step_times.times import StepTimes, slice_times
-from jaxlab.health.offline.drawing.figures import make_figure, save_figure
 from jaxlab.health.offline.records import Located, Trace
 from jaxlab.system.durations import format_seconds
 
+FORMATS = ("png", "svg", "pdf")
 MAX_COLUMNS = 1200  # the figure's width in pixels
 HEAT_COLUMNS = 600  # fewer than the panel's pixels, so that none is dropped
 HEAT_ROWS = 256  # the same for its height
@@ -42,7 +45,7 @@ def save_plot(trace: Trace, findings: Sequence[Located], file: str) -> None:
         _draw_loss(panels[1], trace.times)
     _mark_onsets(findings, time_panel=panels[0], loss_panel=panels[-1])
     _label_steps(panels[-1], trace.times)
-    save_figure(figure, file)
+    _save_figure(figure, file)
 
 
 def save_heat_map(trace: Trace, findings: Sequence[Located], file: str) -> None:
@@ -61,7 +64,42 @@ def save_heat_map(trace: Trace, findings: Sequence[Located], file: str) -> None:
         figure.suptitle("A heat map needs the times of several ranks")
     _mark_onsets(findings, time_panel=panels[0], loss_panel=panels[0])
     _label_steps(panels[-1], trace.times)
-    save_figure(figure, file)
+    _save_figure(figure, file)
+
+
+def make_figure(flag: str, file: str) -> Any:
+    """Returns an empty matplotlib figure for the file that `flag` names.
+
+    Raises:
+        UserError: the suffix is unknown, or matplotlib is missing.
+    """
+    if _find_format(file) not in FORMATS:
+        raise ConfigError(f"{flag} {file} must end in .{', .'.join(FORMATS)}")
+    try:
+        from matplotlib.figure import Figure
+    except ImportError:
+        raise UserError(f"{flag} needs matplotlib: pip install matplotlib") from None
+    return Figure(layout="constrained")
+
+
+def _save_figure(figure: Any, file: str) -> None:
+    """Writes a figure, in the format that the file's suffix names.
+
+    Raises:
+        UserError: the file cannot be written.
+    """
+    path = storage.as_path(file)
+    buffer = io.BytesIO()
+    figure.savefig(buffer, format=_find_format(file), dpi=120)
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        storage.write_bytes(path, buffer.getvalue())
+    except OSError as error:
+        raise UserError(f"cannot write {file}: {error.strerror or error}") from None
+
+
+def _find_format(file: str) -> str:
+    return storage.as_path(file).suffix[1:].lower()
 
 
 def _draw_run(

@@ -4,11 +4,13 @@ Ranks at the same code location are grouped, so that outliers stand out even amo
 hundreds of ranks and the report stays short.
 """
 
+import collections
 import re
-from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from pathlib import PurePath
-from typing import Any, NamedTuple, TypedDict
+from typing import Any, NamedTuple, NotRequired, TypedDict
 
+from jaxlab.health.decoding import decode
 from jaxlab.health.detectors.step_times.sentences import format_ranks
 from jaxlab.health.supervisor.diagnostics.log_errors import LogTail
 from jaxlab.health.supervisor.diagnostics.process_stats import ProcessStats
@@ -56,36 +58,17 @@ class DiagnosticsReply(TypedDict):
 
     id: int
     ranks: list[tuple[int, list[Process], LogTail, ProcessStats]]
-    transfers: list[tuple[int, Transfers]]
+    transfers: NotRequired[list[tuple[int, Transfers]]]
 
 
 def parse_response(body: Mapping[str, Any]) -> dict[int, RankDiagnostics]:
     """Parses an agent's reply; raises KeyError, TypeError or ValueError if invalid."""
-
-    def stack(frames: Iterable[Sequence[Any]]) -> tuple[Frame, ...]:
-        return tuple(Frame(str(f), str(file), int(line)) for f, file, line in frames)
-
-    transfers = dict(body.get("transfers", ()))
-    diagnostics = {}
-    for rank, processes, (error, trace, lines, is_fatal), stats in body["ranks"]:
-        parsed = tuple(
-            Process(
-                int(pid),
-                str(name),
-                str(state),
-                str(wait),
-                tuple(Thread(str(name), stack(frames)) for name, frames in threads),
-                *map(str, read_error),  # absent in an older agent's reply
-            )
-            for pid, name, state, wait, threads, *read_error in processes
-        )
-        diagnostics[int(rank)] = RankDiagnostics(
-            parsed,
-            LogTail(str(error), stack(trace), tuple(map(str, lines)), bool(is_fatal)),
-            ProcessStats(float(stats[0]), float(stats[1]), int(stats[2])),
-            Transfers(*map(int, transfers.get(rank, ()))),
-        )
-    return diagnostics
+    reply: DiagnosticsReply = decode(DiagnosticsReply, {"id": 0, **body})
+    transfers = collections.defaultdict(Transfers, reply.get("transfers", ()))
+    return {
+        rank: RankDiagnostics(tuple(processes), tail, stats, transfers[rank])
+        for rank, processes, tail, stats in reply["ranks"]
+    }
 
 
 def shorten_path(file: str, folder: str = "") -> str:

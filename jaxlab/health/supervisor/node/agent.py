@@ -42,7 +42,6 @@ from jaxlab.health.protocol import (
     REQUEST_FILE,
     RESPONSE_FILE,
     STATUS_FILE_ENV,
-    WARNED_FILE,
     encode_delays,
     is_saving,
 )
@@ -515,7 +514,7 @@ class _WorkerPool:
         thread.start()
         # A thread that leaves native code while Python shuts down aborts it.
         atexit.register(thread.join, COORDINATOR_EXIT_S)
-        for name in (REQUEST_FILE, RESPONSE_FILE, WARNED_FILE):
+        for name in (REQUEST_FILE, RESPONSE_FILE):
             (self.status_dir / name).unlink(missing_ok=True)
 
     def probe(
@@ -556,12 +555,9 @@ def _handle_command(message: Message, pool: _WorkerPool, channel: Channel) -> No
             pool.terminate(str(body.get("signal")))
         elif message.kind == "kill":
             pool.kill()
-            port = free_port(body["address"])
-            channel.send("killed", messages.Killed(port=port))
+            channel.send("killed", {"port": free_port(body["address"])})
         elif message.kind == "request":
             write_text(pool.status_dir / REQUEST_FILE, json.dumps(body))
-        elif message.kind == "warned":
-            (pool.status_dir / WARNED_FILE).touch()
         elif message.kind == "tell":
             workers = [*pool.workers.values()]
             put = pool.replies.put
@@ -574,9 +570,7 @@ def _handle_command(message: Message, pool: _WorkerPool, channel: Channel) -> No
             args = peers, float(body["timeout"]), int(body["id"])
             threading.Thread(target=pool.probe, args=args, daemon=True).start()
     except (KeyError, TypeError, ValueError, OSError, RuntimeError) as error:
-        channel.send(
-            "failed", messages.CommandError(what=message.kind, why=repr(error))
-        )
+        channel.send("failed", {"what": message.kind, "why": repr(error)})
 
 
 def free_port(address: str) -> int:
@@ -646,10 +640,8 @@ def _poll_worker(worker: Worker, clock: AwakeClock) -> bool:
         worker.log_thread = None
         worker.close_pidfd()
     state = None
-    saved_at = None
     with contextlib.suppress(FileNotFoundError, UserError):
         state = status_file.read_status_file(worker.board, worker.num_samples)
-        saved_at = status_file.read_checkpoint_time(worker.board)
     letter, _ = read_state(worker.process.pid)
     stalled = clock.measure_age(state.progress) > STALL_S if state else False
     exited = worker.process.returncode is not None and worker.log_thread is None
@@ -693,8 +685,8 @@ def _poll_worker(worker: Worker, clock: AwakeClock) -> bool:
             worker.entry["used"] = cpu_time(state.pid)
         if pauses := pause_file.read_pauses(worker.board):
             worker.entry["pauses"] = pauses
-        if saved_at is not None:
-            worker.entry["saved"] = clock.measure_age(saved_at)
+        if state.saved is not None:
+            worker.entry["saved"] = clock.measure_age(state.saved)
     watched = ("code", "exited", "finished", "stopped", "phase")
     return any(before.get(name) != worker.entry.get(name) for name in watched)
 
