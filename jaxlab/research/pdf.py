@@ -4,6 +4,8 @@ Typst reports where each fact starts and ends, and pdfium where each character i
 Searching for its value is not enough: a short number often occurs elsewhere too.
 """
 
+import contextlib
+import ctypes
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -34,16 +36,24 @@ class Span(NamedTuple):
     end: tuple[int, float, float]
 
 
+@contextlib.contextmanager
+def open_document(pdf: bytes) -> Iterator[Any]:
+    """Yields a `pypdfium2.PdfDocument`; raises `ToolError` if it cannot be read."""
+    import pypdfium2
+
+    try:
+        with contextlib.closing(pypdfium2.PdfDocument(pdf)) as document:
+            yield document
+    except (pypdfium2.PdfiumError, ValueError) as error:
+        raise ToolError(f"the PDF cannot be read: {error}") from None
+
+
 def read_chars(pdf: bytes) -> list[Char]:
     """Returns the visible characters in reading order, or raises `ToolError`."""
-    import ctypes
-
-    import pypdfium2
     from pypdfium2 import raw
 
     chars = []
-    try:
-        document = pypdfium2.PdfDocument(pdf)
+    with open_document(pdf) as document:
         for number, page in enumerate(document, 1):
             height = page.get_height()
             text = page.get_textpage()
@@ -58,28 +68,19 @@ def read_chars(pdf: bytes) -> list[Char]:
                 chars.append(Char(number, height - y.value, x.value, char))
             text.close()
             page.close()
-        document.close()
-    except (pypdfium2.PdfiumError, ValueError) as error:
-        raise ToolError(f"the PDF cannot be read: {error}") from None
     return chars
 
 
 def extract_text(pdf: bytes) -> str:
     """Returns each page's text under a page-number header, or raises `ToolError`."""
-    import pypdfium2
-
     pages = []
-    try:
-        document = pypdfium2.PdfDocument(pdf)
+    with open_document(pdf) as document:
         for number, page in enumerate(document, 1):
             textpage = page.get_textpage()
             lines = textpage.get_text_bounded().replace("\r\n", "\n")
             pages.append(f"[page {number} of {len(document)}]\n{lines}")
             textpage.close()
             page.close()
-        document.close()
-    except (pypdfium2.PdfiumError, ValueError) as error:
-        raise ToolError(f"the PDF cannot be read: {error}") from None
     return "\n\n".join(pages)
 
 

@@ -61,19 +61,12 @@ def parse_records(text: str, kind: str, metric: str = "") -> list[dict[str, Any]
     decimal = _find_decimal_mark(rows, kind, metric)
     _check_last_value(rows, kind, metric, decimal)
     parsed = [_parse_fields(row, metric, decimal) for row in rows]
-    if axis := _find_axis(text, kind, metric, parsed):
+    if axis := counters.find_axis(_add_counters(text, kind, parsed), metric):
         scored = [numbers for numbers in parsed if metric in numbers]
         for numbers, position in zip(scored, axis.positions, strict=True):
             numbers[axis.name] = position
     numbered = enumerate(filter(None, parsed), start=1)
     return [{"step": i} | numbers for i, numbers in numbered]
-
-
-def _find_axis(
-    text: str, kind: str, metric: str, parsed: list[Fields]
-) -> counters.Axis | None:
-    """Returns the x-axis of a metric, given the numbers of each line or record."""
-    return counters.find_axis(_add_counters(text, kind, parsed), metric)
 
 
 def _add_counters(text: str, kind: str, parsed: list[Fields]) -> list[Fields]:
@@ -103,7 +96,7 @@ def read_counter(path: Path, kind: str, offset: int, metric: str) -> str:
         rows = _read_fields(text, kind, metric)
         decimal = _find_decimal_mark(rows, kind, metric)
         parsed = [_parse_fields(row, metric, decimal) for row in rows]
-        if axis := _find_axis(text, kind, metric, parsed):
+        if axis := counters.find_axis(_add_counters(text, kind, parsed), metric):
             return axis.name
     return ""
 

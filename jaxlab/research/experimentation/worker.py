@@ -171,8 +171,12 @@ def main(folder: Path) -> None:
 
     metrics_status = None
     if reads:
-        metrics_status = _convert_metrics(folder, reads, stage.log_offset)
-        extra["counter"] = _read_counter(folder, reads, stage.log_offset)
+        path = _locate(reads)
+        # The log's first bytes belong to the training, or to an earlier attempt.
+        offset = stage.log_offset if path == folder / "stdout.log" else 0
+        source = path, reads["kind"], offset
+        metrics_status = _convert_metrics(folder, source, reads["metric"])
+        extra["counter"] = metric_parsers.read_counter(*source, reads["metric"])
     written = _remove_unchanged(folder / "tree", copied_files)
     if not (folder / "work").exists():  # a link into a tree without outputs is broken
         (folder / "work").unlink(missing_ok=True)
@@ -240,13 +244,6 @@ def _store_curves(
     _remove(folder, Path("curves.json"))
     (folder / "curves.json").write_bytes(body)
     return {"curves_sha256": hashlib.sha256(body).hexdigest()}
-
-
-def _read_counter(folder: Path, reads: dict[str, str], log_offset: int) -> str:
-    """Returns the result's `counter`; the arguments are `_convert_metrics`'s."""
-    path = _locate(reads)
-    offset = log_offset if path == folder / "stdout.log" else 0
-    return metric_parsers.read_counter(path, reads["kind"], offset, reads["metric"])
 
 
 def _list_files(folder: Path) -> set[tuple[Path, int]]:
@@ -410,20 +407,16 @@ def _remove(path: Path, name: Path) -> None:
 
 
 def _convert_metrics(
-    folder: Path, reads: dict[str, str], log_offset: int
+    folder: Path, source: tuple[Path, str, int], metric: str
 ) -> tuple[str, str] | None:
     """Writes a program's `metrics.jsonl`; returns (status, reason) or None.
 
-    `reads` has the output's `path` and `kind` and the required `metric` ("" for a
-    trainer). The first `log_offset` bytes of the log belong to an earlier attempt.
+    `source` is the output's path, kind and offset, and `metric` is the name that it
+    must have ("" for a trainer).
     """
-    path = _locate(reads)
     metrics = folder / "metrics.jsonl"
     metrics.unlink(missing_ok=True)
-    offset = log_offset if path == folder / "stdout.log" else 0
-    metric = reads["metric"]
-    convert = metric_parsers.convert_metrics
-    if error := convert(path, reads["kind"], offset, metrics, metric):
+    if error := metric_parsers.convert_metrics(*source, metrics, metric):
         return "failed", error
     return metric_parsers.classify_metrics(metrics, metric) if metric else None
 

@@ -6,8 +6,8 @@ as configs/a.py, or a word that occurs in exactly one shipped config's name.
 In "does A with FIELD=VALUE match B" the setting applies to A only. A setting at the end
 of the question applies to all arms that have the field, unless A has its own settings
 or is the same config; so does the option `set`. "At equal tokens" adjusts each arm's
-steps. The options compare, sweep, ablate, scale, metric, direction and min_effect can
-express the same. The parser never guesses: it reports what is missing or left over.
+steps. The options compare, sweep, metric, direction and min_effect can express the
+same. The parser never guesses: it reports what is missing or left over.
 """
 
 import re
@@ -174,28 +174,20 @@ def _strip_modifiers(text: str) -> tuple[str, dict[str, str]]:
 
 def _parse_options(options: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the experiment that the options describe; empty if they describe none."""
-    kinds = [name for name in ("sweep", "scale", "ablate") if options.get(name)]
-    configs = _to_list(
-        options.get("compare") or (kinds and options.get("config")) or []
-    )
-    parsed = {"kind": [*kinds, "compare"][0], "configs": configs}
-    if not kinds:
-        return parsed | {"own": [{} for _ in configs]} if configs else {}
+    configs = _to_list(options.get("compare") or [])
+    sweeps = _to_list(options.get("sweep") or [])
+    if not sweeps:
+        own = [{} for _ in configs]
+        return {"kind": "compare", "configs": configs, "own": own} if configs else {}
     if not configs:
-        raise QuestionError(f"--{kinds[0]} needs the config to vary: --compare CONFIG")
-    if len(configs) > 1 or len(kinds) > 1:
+        raise QuestionError("--sweep needs the config to vary: --compare CONFIG")
+    if len(configs) > 1 or len(sweeps) > 1:
         raise QuestionError(
-            f"a study varies one config in one way, not {' and '.join(configs)} by "
-            f"{' and '.join(kinds)}; ask a question for each"
+            f"a study sweeps one field of one config, not {' and '.join(sweeps)} of "
+            f"{' and '.join(configs)}; ask a question for each"
         )
-    option = _to_list(options[kinds[0]])
-    if kinds == ["ablate"]:
-        return parsed | {"values": read_settings(", ".join(option))}
-    if len(option) > 1:
-        raise QuestionError(
-            f"one field at a time: {kinds[0]} {option[0]!r} or {option[1]!r}"
-        )
-    field, _, values = option[0].partition("=")
+    field, _, values = sweeps[0].partition("=")
+    parsed = {"kind": "sweep", "configs": configs}
     return parsed | {"field": field.strip(), "values": _parse_values(values)}
 
 

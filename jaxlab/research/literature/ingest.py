@@ -7,7 +7,7 @@ keys and no TeX commands.
 
 import logging
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -137,7 +137,7 @@ def _choose_key(reference: Reference, titles: dict[str, str]) -> str:
 
 def _store_entry(reference: Reference, library_dir: Path) -> str:
     """Stores an entry, unless one with the same key and title exists."""
-    titles = dict(_titles(library_dir))
+    titles = _read_titles(library_dir)
     key = _choose_key(reference, titles)
     if key not in titles:
         text = reference.bibtex.replace(f"{{{reference.key},", f"{{{key},", 1)
@@ -153,7 +153,7 @@ def _store_pdf(path: Path, library_dir: Path) -> str:
         first_page = pdf.extract_text(body).split("[page 2 of ")[0]
     except ToolError as error:
         raise UserError(f"{path}: {error}") from None
-    titles = dict(_titles(library_dir))
+    titles = _read_titles(library_dir)
     keys = [path.stem] if path.stem in titles else _match_titles(first_page, titles)
     if len(keys) > 1:
         raise UserError(
@@ -202,10 +202,9 @@ def write_reference(workspace: Workspace, reference: Reference) -> list[Ref]:
     return [*refs, workspace.write_text(f"{path}.bib", reference.bibtex)]
 
 
-def _titles(folder: Path) -> Iterator[tuple[str, str]]:
-    for path in sorted(folder.glob("*.bib")):
-        for entry in library.parse_entries(path.read_text(encoding="utf-8")):
-            yield entry.key, normalize_title(entry.title)
+def _read_titles(folder: Path) -> dict[str, str]:
+    entries = library.user_entries(folder)
+    return {key: normalize_title(entry.title) for key, entry in entries.items()}
 
 
 def normalize_title(text: str) -> str:

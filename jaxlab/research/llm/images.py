@@ -10,6 +10,7 @@ import struct
 from collections.abc import Callable
 from typing import TYPE_CHECKING, TypeGuard
 
+from jaxlab.research.pdf import open_document
 from jaxlab.research.tool import Context, Result, tool
 from jaxlab.research.types import ToolError
 
@@ -48,10 +49,7 @@ def look(context: Context, path: str = "paper/paper.pdf", page: int = 1) -> Resu
 
 def render_page(pdf: bytes, page: int) -> tuple[bytes, int]:
     """Returns a 1-based page as PNG and the page count, or raises `ToolError`."""
-    import pypdfium2
-
-    try:
-        document = pypdfium2.PdfDocument(pdf)
+    with open_document(pdf) as document:
         if not 0 < page <= len(document):
             raise ToolError(f"there is no page {page}, but 1 to {len(document)}")
         pdf_page = document[page - 1]
@@ -59,8 +57,6 @@ def render_page(pdf: bytes, page: int) -> tuple[bytes, int]:
         out = io.BytesIO()
         pdf_page.render(scale=scale).to_pil().save(out, "PNG")
         return out.getvalue(), len(document)
-    except pypdfium2.PdfiumError as error:
-        raise ToolError(f"the PDF cannot be read: {error}") from None
 
 
 def load_image(

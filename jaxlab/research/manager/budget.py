@@ -98,28 +98,15 @@ def next_reminder(session: Session, max_output_tokens: int) -> str | None:
 
     Returns None if any message has already followed that reply.
     """
-    later_entries: list[Entry] = []
-    for entry in reversed(session.entries):
-        if isinstance(entry, Reply):
-            break
-        later_entries.append(entry)
-    else:
+    said = [entry for entry in session.entries if not isinstance(entry, Outcome)]
+    if not said or not isinstance(reply := said[-1], Reply):
         return None
-    if any(isinstance(e, Remark) for e in later_entries):
-        return None
-    if _is_truncated(entry):
+    if _is_truncated(reply):
         return (
             f"your answer was cut off at its limit of {max_output_tokens} tokens, "
             "thoughts included; think less, and pass long texts on in parts"
         )
-    reminder = "call a tool, or finish; text alone does nothing"
-    return reminder if ended_without_call(session) else None
-
-
-def ended_without_call(session: Session) -> bool:
-    """Returns whether the last entry is a reply without tool calls."""
-    last = session.entries[-1] if session.entries else None
-    return isinstance(last, Reply) and not last.calls
+    return None if reply.calls else "call a tool, or finish; text alone does nothing"
 
 
 def _is_truncated(reply: Reply) -> bool:

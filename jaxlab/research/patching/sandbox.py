@@ -28,13 +28,9 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from jaxlab.errors import UserError
 from jaxlab.research.patching import launcher
 from jaxlab.research.tool import Context, tool
-
-
-class SandboxError(UserError):
-    """The sandbox is unavailable on this system, so the code was not run."""
+from jaxlab.research.types import ToolError
 
 
 @dataclasses.dataclass(frozen=True)
@@ -79,10 +75,10 @@ def run(
     and may raise to kill the program.
 
     Raises:
-        SandboxError: the sandbox is unavailable or failed its self-test.
+        ToolError: the sandbox is unavailable or failed its self-test.
     """
     if reason := check():
-        raise SandboxError(f"cannot run generated code on this system: {reason}")
+        raise ToolError(f"cannot run generated code on this system: {reason}")
     return _run(code, folder, limits, poll)
 
 

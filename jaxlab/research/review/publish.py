@@ -40,9 +40,8 @@ def collect_facts(
     plans = _require_plans(context)
     if plan is not None and plan not in plans:
         raise ToolError(f"there is no plan {plan}; the plans are 1 to {max(plans)}")
-    is_replay = "recorded" in context.options
     for name, code in (scripts or {}).items():
-        _record(context, "fact", [record_script(workspace, name, code, is_replay)])
+        _record(context, "fact", [record_script(workspace, name, code)])
         # It is stored at once, so that its author can inspect it.
         drawn = [figures.SCRIPT_PREFIX + name] if code.strip() else []
         cached = ledgers.CachedWorkspace(workspace)

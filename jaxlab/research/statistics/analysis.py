@@ -6,6 +6,7 @@ A plan's looks are its interim analyses: the numbers of seeds at which it is tes
 plan's `rules` is the version of the statistical rules that it was registered with.
 """
 
+import collections
 import dataclasses
 import json
 import math
@@ -313,10 +314,8 @@ def summarize(workspace: Workspace, plan: StoredPlan) -> dict[str, Any]:
 def summarize_briefly(workspace: Workspace, plan: StoredPlan) -> dict[str, Any]:
     """Returns a plan's run counts, each comparison's outcome and each arm's values."""
     full = summarize(workspace, plan)
-    counts: dict[str, int] = {}
-    for arm in full["runs"].values():
-        for name, count in arm.items():
-            counts[name] = counts.get(name, 0) + count
+    statuses = run_statuses(workspace, plan).values()
+    counts = dict(collections.Counter(status for row in statuses for status in row))
     outcomes = {name: v["found"] for name, v in full["verdicts"].items()}
     stage = plan["stage"]
     over = full["over"]

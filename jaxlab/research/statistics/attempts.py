@@ -44,8 +44,6 @@ class Attempt:
         """Its arm's name in plans."""
         return arm_name(self.n)
 
-    name = arm
-
     @property
     def patch(self) -> str:
         """The id of its cumulative diff; "none" for the baseline's code."""

@@ -53,10 +53,6 @@ def load_plans(workspace: Workspace) -> Plans:
     return {n: workspace.read_json(f"plans/{n}.json") for n in numbers}
 
 
-PLAN_OPS = "settings", "before", "changed", "study", "made"
-"""Fact operations that depend on no run's metrics."""
-
-
 def fact_specs(
     workspace: Workspace, plans: Plans, n: int
 ) -> list[tuple[str, dict[str, Any]]]:

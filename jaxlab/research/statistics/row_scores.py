@@ -1,8 +1,9 @@
 """Loads the rows that a plan's runs evaluated, and pairs them across its arms."""
 
-import collections
+import functools
 import math
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -15,11 +16,6 @@ from jaxlab.research.types import ToolError
 Record = Mapping[str, Any]
 """A result's `row_scores`; see `row_files.convert_row_scores`. Runs of 0.4.0 and before
 have neither `statistic` nor `groups`."""
-
-_MAX_CACHED = 64
-_jackknives: collections.OrderedDict[tuple[str, str], Jackknife]
-_jackknives = collections.OrderedDict()
-"""By statistic and file hash, since a paper asks for each verdict many times."""
 
 
 def find_shared_record(records: Sequence[Record]) -> Record:
@@ -62,7 +58,10 @@ def contrast_rows(
 
     missing_g = np.full(shared["groups"] or shared["count"], math.nan)
     failed = Jackknife(math.nan, missing_g, missing_g)
-    loaded = {run: _load_jackknife(workspace, run, records[run]) for run in records}
+    loaded = {
+        run: _load_jackknife(workspace.root, run, record["statistic"], record["sha256"])
+        for run, record in records.items()
+    }
     by_arm = {arm: [loaded.get(run, failed) for run in runs[arm]] for arm in runs}
     return {c["name"]: grouped.contrast_runs(by_arm, c["weights"]) for c in comparisons}
 
@@ -72,14 +71,10 @@ def is_resampled(record: Record) -> bool:
     return bool(record.get("groups")) or record.get("statistic", "mean") != "mean"
 
 
-def _load_jackknife(workspace: Workspace, run: str, record: Record) -> Jackknife:
-    key = record["statistic"], record["sha256"]
-    if (jackknife := _jackknives.get(key)) is None:
-        columns = workspace.read_json(_path(run))
-        jackknife = _jackknives[key] = leave_groups_out(record["statistic"], columns)
-        if len(_jackknives) > _MAX_CACHED:
-            _jackknives.popitem(last=False)
-    return jackknife
+@functools.lru_cache(64)  # a paper asks for each verdict many times
+def _load_jackknife(root: Path, run: str, statistic: str, sha256: str) -> Jackknife:
+    """Returns the jackknife of a run's rows; their hash is only a cache key."""
+    return leave_groups_out(statistic, Workspace(root).read_json(_path(run)))
 
 
 def _path(run: str) -> str:

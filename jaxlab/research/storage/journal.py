@@ -63,29 +63,22 @@ def canonical_json(value: object) -> str:
     )
 
 
+@dataclasses.dataclass(frozen=True)
 class Journal:
     """A journal opened for writing; see `open_journal`."""
 
-    def __init__(
-        self,
-        path: Path,
-        fd: int,
-        events: list[Event],
-        redact: Callable[[str], str],
-        fsync: Callable[[int], None],
-    ) -> None:
-        self.path = path
-        self.events = events
-        self._fd = fd
-        self._redact = redact
-        self._fsync = fsync
+    path: Path
+    fd: int
+    events: list[Event]
+    redact: Callable[[str], str]
+    fsync: Callable[[int], None]
 
     def append(self, agent: str, kind: str, /, **data: object) -> Event:
         """Redacts secrets from an event and appends it durably.
 
         A failed write, as on a full disk, is truncated away and raises `JournalError`.
         """
-        data = json.loads(self._redact(canonical_json(data)))
+        data = json.loads(self.redact(canonical_json(data)))
         prev = self.events[-1].hash if self.events else ""
         row = {
             "i": len(self.events),
@@ -97,15 +90,15 @@ class Journal:
         }
         event = Event(**row, hash=hash_json(row))
         line = (canonical_json(dataclasses.asdict(event)) + "\n").encode()
-        end = os.lseek(self._fd, 0, os.SEEK_END)
+        end = os.lseek(self.fd, 0, os.SEEK_END)
         try:
             remaining = memoryview(line)
             while remaining:
-                remaining = remaining[os.write(self._fd, remaining) :]
-            self._fsync(self._fd)
+                remaining = remaining[os.write(self.fd, remaining) :]
+            self.fsync(self.fd)
         except OSError as error:
             with contextlib.suppress(OSError):
-                os.ftruncate(self._fd, end)
+                os.ftruncate(self.fd, end)
             raise JournalError(
                 f"cannot write {self.path}: {error.strerror}; fix this, then continue "
                 "from the last event with `jaxlab research resume`"

@@ -62,7 +62,7 @@ LEDGER = "facts/ledger.json"
 MIN_SWEEP_ARMS = 3
 FORMAT = re.compile(r"\+?\.\d[feg%]|d|s|p")
 PLAN_OPS = ("question", "plan", "arm", "setting", "field", "change")
-PLAN_OPS += history.PLAN_OPS
+PLAN_OPS += ("settings", "before", "changed", "study", "made")
 """Operations that depend on no run's metrics."""
 TESTED_OPS = ("mean", "value", "difference", "relative", "verdict")
 """Operations whose value for a plan's own metric is evidence that its tests judge."""
@@ -99,6 +99,7 @@ _VERDICT_FIELDS = (
     "p",
     "p_adjusted",
     "p_equivalence",
+    "level",
 )
 
 
@@ -490,16 +491,12 @@ def _verdict(
     if part in _VERDICT_FIELDS:
         value = getattr(verdict, part)
         return value + 1 if part == "look" else value
-    if part == "level":
-        return verdict.level
     if part in ("boot_low", "boot_high") and not plan.get("rows"):
         d = analysis.paired_differences(workspace, plan)[comparison]
         d = d[: plan["looks"][verdict.look]]
         bounds = hypothesis_tests.bootstrap_interval(d[np.isfinite(d)], verdict.level)
         return bounds[part == "boot_high"]
-    raise ToolError(
-        f"a verdict has no part {part!r}: {', '.join(_VERDICT_FIELDS)}, level"
-    )
+    raise ToolError(f"a verdict has no part {part!r}: {', '.join(_VERDICT_FIELDS)}")
 
 
 def _cost(workspace: Workspace, plan: StoredPlan, part: str) -> Value:
@@ -703,12 +700,6 @@ COMMON_SETTINGS = tuple(SETTING_LABELS)
 """Settings that a paper reports even if no arm varies them."""
 
 
-def _has_leaf(config: object, field: str) -> bool:
-    for part in field.split("."):
-        config = config.get(part) if isinstance(config, dict) else None
-    return config is not None and not isinstance(config, dict)
-
-
 def standard_specs(workspace: Workspace, plan: int) -> list[tuple[str, dict[str, Any]]]:
     """Returns (operation, selector) for each default fact of a plan."""
     body = preregistration.read_plan(workspace, plan)
@@ -720,7 +711,7 @@ def standard_specs(workspace: Workspace, plan: int) -> list[tuple[str, dict[str,
     for arm, arm_statuses in statuses.items():
         specs += _arm_specs(body, arm, varied, done=arm_statuses.count("done"))
     for comparison in history.plan_verdicts(workspace, plans, plan):
-        for part in (*_VERDICT_FIELDS, "level", "boot_low", "boot_high"):
+        for part in (*_VERDICT_FIELDS, "boot_low", "boot_high"):
             specs.append(("verdict", {"comparison": comparison, "part": part}))
     if body["stage"] == "pilot":
         arms = [arm["name"] for arm in body["arms"]]
@@ -764,8 +755,9 @@ def _arm_specs(
     if "change" in resolved:
         for part in PATCH_FIELDS:
             yield "change", {"arm": arm, "part": part}
+    settings = arm_settings(plan, arm)
     for field in COMMON_SETTINGS:
-        if field not in varied and _has_leaf(resolved["config"], field):
+        if field not in varied and settings.get(field) is not None:
             yield "setting", {"arm": arm, "field": field}
     for field in varied:
         yield "setting", {"arm": arm, "field": field}

@@ -7,17 +7,17 @@ the placeholders that `markdown.syntax.SYNTAX` describes.
 
 import difflib
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.types import ToolError
 from jaxlab.research.writeup import facts
+from jaxlab.research.writeup.facts import Ledger
 
 MANUSCRIPT_PATH = "paper/paper.json"
 BUILD_INFO_PATH = "paper/build.json"
 Document = dict[str, Any]
-Facts = Mapping[str, Mapping[str, Any]]
 
 
 class Inline(NamedTuple):
@@ -36,7 +36,7 @@ def load_manuscript(workspace: Workspace) -> Document:
     return document
 
 
-def expand_claim(value: str, ledger: Facts) -> list[Inline]:
+def expand_claim(value: str, ledger: Ledger) -> list[Inline]:
     """Expands the claim "PLAN/NAME" into text and facts, or raises `ToolError`."""
     plan, verdict, arms = parse_claim(value, ledger)
     f = {p: Inline("fact", verdict[p]) for p in verdict}
@@ -79,13 +79,13 @@ def expand_claim(value: str, ledger: Facts) -> list[Inline]:
     return [*lead, *numbers]
 
 
-def _name_arm(ledger: Facts, plan: int, arm: str) -> Inline:
+def _name_arm(ledger: Ledger, plan: int, arm: str) -> Inline:
     if arm == "baseline":
         return Inline("text", "the baseline")
     return Inline("fact", require_fact(ledger, f"p{plan}.arm.{arm}"))
 
 
-def _evidence(claim: str, estimate: str, ledger: Facts) -> list[Inline]:
+def _evidence(claim: str, estimate: str, ledger: Ledger) -> list[Inline]:
     """Returns the end of a claim: its data, statistics and unequal budgets."""
     plan, verdict, arms = parse_claim(claim, ledger)
     f = {part: Inline("fact", name) for part, name in verdict.items()}
@@ -108,7 +108,7 @@ def _evidence(claim: str, estimate: str, ledger: Facts) -> list[Inline]:
     return _inlines(*parts)
 
 
-def format_claim(value: str, ledger: Facts) -> str:
+def format_claim(value: str, ledger: Ledger) -> str:
     """Returns the claim "PLAN/NAME" as a paper prints it."""
     return "".join(
         facts.format_fact(ledger[text]) if kind == "fact" else text
@@ -125,7 +125,7 @@ def _inconclusive_claim(
     arms: tuple[str, str] | None,
     diverged: bool,
     contrast: str,
-    ledger: Facts,
+    ledger: Ledger,
 ) -> list[Inline]:
     reason = "runs diverged" if diverged else "too few runs completed"
     subject = [Inline("text", "the slope")]
@@ -144,7 +144,7 @@ def _inconclusive_claim(
 
 
 def parse_claim(
-    value: str, ledger: Facts
+    value: str, ledger: Ledger
 ) -> tuple[int, dict[str, str], tuple[str, str] | None]:
     """Returns a claim's plan, its verdict's fact ids, and its arms if it is a pair."""
     number, _, name = value.partition("/")
@@ -157,13 +157,14 @@ def parse_claim(
     return plan, verdict, facts.compared_arms(ledger, plan, name)
 
 
-def require_fact(ledger: Facts, fact: str, suggest: bool = False) -> str:
-    """Returns a fact's id, or raises `ToolError`, with similar ids if `suggest`."""
-    if fact not in ledger and suggest:
-        similar = ", ".join(difflib.get_close_matches(fact, ledger)) or "none"
-        raise ToolError(f"there is no fact {fact}; similar ones: {similar}")
+def require_fact(ledger: Ledger, fact: str) -> str:
+    """Returns a fact's id, or raises `ToolError` with similar ids."""
     if fact not in ledger:
-        raise ToolError(f"there is no fact {fact}; compute the plan's facts first")
+        similar = ", ".join(difflib.get_close_matches(fact, ledger)) or "none"
+        raise ToolError(
+            f"there is no fact {fact}; similar ones: {similar}. `facts` lists the "
+            "claims and facts that exist"
+        )
     return fact
 
 

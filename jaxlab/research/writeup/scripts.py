@@ -56,13 +56,10 @@ def load_scripts(workspace: Workspace) -> dict[str, str]:
     return {name: code for name, code in sources.items() if code.strip()}
 
 
-def record_script(
-    workspace: Workspace, name: str, code: str, is_replay: bool = False
-) -> Ref:
+def record_script(workspace: Workspace, name: str, code: str) -> Ref:
     """Stores a deterministic script, and returns a reference to its file.
 
-    The script is executed twice, and both outputs must be equal. A replay skips the
-    second execution, since the original study made this check. Empty `code` withdraws
+    The script is executed twice, and both outputs must be equal. Empty `code` withdraws
     the script.
     """
     if not _NAME.fullmatch(name):
@@ -70,7 +67,7 @@ def record_script(
     if code.strip():
         inputs = format_inputs(workspace)
         output = _run_cached(name, code, inputs)
-        if not is_replay and output != _run(name, code, inputs):
+        if output != _run(name, code, inputs):
             raise ToolError(
                 f"script {name} gave different values in two runs, so they cannot be "
                 "verified; seed its random numbers and measure no times in it"
@@ -135,10 +132,7 @@ def _run(name: str, code: str, inputs: Inputs) -> Output:
             Path(folder, path).parent.mkdir(exist_ok=True)
             Path(folder, path).write_text(text)
         Path(folder, "matplotlibrc").write_text(_format_style())
-        try:
-            result = sandbox.run(program, Path(folder))
-        except sandbox.SandboxError as error:
-            raise ToolError(f"script {name}: {error}") from None
+        result = sandbox.run(program, Path(folder))
         plot = _read_plot(Workspace(Path(folder)))
     lines = result.output.strip().splitlines()
     if result.code:

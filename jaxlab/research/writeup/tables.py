@@ -1,15 +1,14 @@
 """Table and figure blocks for the templates: settings, results and tests."""
 
-from collections.abc import Mapping
 from typing import Any
 
 from jaxlab.research.statistics import analysis
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import StoredPlan
 from jaxlab.research.writeup import facts, figures
+from jaxlab.research.writeup.facts import Ledger
 
 Block = dict[str, Any]
-Ledger = Mapping[str, Mapping[str, Any]]
 MAX_SETTING_COLUMNS = 3
 STATUS_TITLES = {
     "done": "completed",
@@ -62,13 +61,9 @@ def partition_fields(
 
 def _is_shared(ledger: Ledger, n: int, arms: list[str], field: str) -> bool:
     """Returns whether the ledger has the same value of a field for all arms."""
-    values = []
-    for arm in arms:
-        key = facts.fact_id(n, "setting", arm=arm, field=field)
-        if key not in ledger or ledger[key]["value"] is None:
-            return False
-        values.append(ledger[key]["value"])
-    return values.count(values[0]) == len(values)
+    ids = [facts.fact_id(n, "setting", arm=arm, field=field) for arm in arms]
+    values = {ledger.get(id, {}).get("value") for id in ids}
+    return len(values) == 1 and None not in values
 
 
 def settings_table(plan: StoredPlan, n: int, ledger: Ledger) -> list[Block]:

@@ -12,7 +12,8 @@ from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import Plans, StoredPlan
 from jaxlab.research.types import ToolError
 from jaxlab.research.writeup import disclosures, facts, tables
-from jaxlab.research.writeup.tables import Block, Ledger
+from jaxlab.research.writeup.facts import Ledger
+from jaxlab.research.writeup.tables import Block
 
 Section = tuple[str, list[Block]]
 SECTIONS = (
@@ -61,11 +62,6 @@ def _later_plans(plans: Plans, n: int) -> list[int]:
     return [m for m in plans if m > n and plans[m]["comparisons"]]
 
 
-def all_complete(workspace: Workspace, plans: Plans) -> bool:
-    """Returns whether all plans are complete, so that skipped runs were not needed."""
-    return all(analysis.summarize(workspace, plan)["over"] for plan in plans.values())
-
-
 def _title(_: Workspace, __: Plans, n: int, ___: Ledger) -> Section:
     return "Title", [{"text": f"{{fact:p{n}.question}}"}]
 
@@ -87,10 +83,11 @@ def _abstract(workspace: Workspace, plans: Plans, n: int, ledger: Ledger) -> Sec
     elif plans[n]["amends"] is not None:
         when = "in a plan that amended an earlier one"
     arms = "one arm" if len(plans[n]["arms"]) == 1 else f"{{fact:p{n}.plan.arms}} arms"
+    is_over = analysis.summarize(workspace, plans[n])["over"]
     text = (
         f"{_state_question(n, ledger)} {' '.join(claims)} We preregistered "
         f"{{fact:p{n}.runs}} runs of {arms} {when}; "
-        f"{_describe_outcomes(ledger, n, all_complete(workspace, {n: plans[n]}))}."
+        f"{_describe_outcomes(ledger, n, is_over)}."
     )
     all_plans = history.load_plans(workspace)
     if _later_plans(plans, n) and f"p{max(all_plans)}.made" in ledger:
@@ -182,7 +179,7 @@ def _method(workspace: Workspace, plans: Plans, n: int, ledger: Ledger) -> Secti
     pilots = [m for m in plans if m < n and plans[m]["stage"] == "pilot"]
     text = ""
     # A registered pilot need not have run.
-    pilots = [m for m in pilots if all_complete(workspace, {m: plans[m]})]
+    pilots = [m for m in pilots if analysis.summarize(workspace, plans[m])["over"]]
     if pilots and f"p{pilots[-1]}.runs" in ledger:
         text = (
             f"A pilot of {{fact:p{pilots[-1]}.runs}} runs came first; the supplement "

@@ -1,7 +1,7 @@
 """Tests each provider's wire format, and the dollar cap, against mocks on loopback."""
 
 import json
-import time
+from unittest import mock
 
 import pytest
 
@@ -248,18 +248,21 @@ def test_reasoning_that_was_cut_off_is_not_sent_back(lead):
 
 
 @pytest.mark.requires("anthropic")
-def test_a_stream_has_no_deadline_and_a_broken_one_is_repeated(lead):
-    def iter_slowly(response):
-        for event in iter_events(response):
-            time.sleep(0.15)
-            yield event
+def test_a_stream_has_no_deadline_and_a_broken_one_is_repeated(lead, monkeypatch):
+    from pydantic_ai import direct
 
+    stream = mock.Mock(wraps=direct.model_request_stream)
+    monkeypatch.setattr(direct, "model_request_stream", stream)
     cut = anthropic_message(LIST) | {"stop_reason": "max_tokens"}
     cut["content"] = cut["content"][:1]
     broken = iter([*iter_events(anthropic_message(LIST))][:-2])
-    answers = cut, broken, iter_slowly(anthropic_message(FINISH))
+    answers = cut, broken, anthropic_message(FINISH)
     name = "anthropic:claude-sonnet-4-5"
-    outcome, requests = lead(name, *answers, hosted=True, timeout=1.2)
+    outcome, requests = lead(name, *answers, hosted=True, timeout=600.0)
+    # `timeout` limits the wait for each event, and `request_timeout` the whole stream.
+    settings = [call.kwargs["model_settings"] for call in stream.call_args_list]
+    assert [x["timeout"] for x in settings] == [600.0] * 3
+    assert not any("request_timeout" in x for x in settings)
     assert outcome.code == 0 and [r["stream"] for r in requests] == [True] * 3
     assert requests[1] == requests[2]
     assert [b["type"] for b in requests[1]["messages"][1]["content"]] == ["text"]

@@ -57,7 +57,6 @@ def test_parses_comparison_questions(tmp_path, question):
         ("sweep noise over 0.1, 0.2, 0.4 of gpt_a", {}, "sweep", [0.1, 0.2, 0.4]),
         ("scale steps over 2, 4, 8 of gpt_a", {}, "scale", [2, 4, 8]),
         ("?", {"sweep": ["noise=0.1,0.2"], "compare": ["gpt_a"]}, "sweep", [0.1, 0.2]),
-        ("?", {"scale": "steps=2,4", "config": "gpt_a"}, "scale", [2, 4]),
     ],
 )
 def test_sweeps_and_scaling(tmp_path, question, options, kind, values):

@@ -10,7 +10,7 @@ from jaxlab.research.statistics import analysis, attempts, history
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import Plans
 from jaxlab.research.writeup import caveats, descriptions, disclosures, tables
-from jaxlab.research.writeup.manuscript import Facts
+from jaxlab.research.writeup.facts import Ledger
 from jaxlab.research.writeup.markdown import program, supplement
 
 MAX_NAMED_ARMS = 8
@@ -23,7 +23,7 @@ _OUTCOMES = {
 }
 
 
-def format_appendix(workspace: Workspace, ledger: Facts) -> str:
+def format_appendix(workspace: Workspace, ledger: Ledger) -> str:
     """Returns the appendix as Markdown."""
     plans = history.load_plans(workspace)
     if not plans:
@@ -76,7 +76,7 @@ def _summarize_tries(
     return ["exploration", arms, _format_counts(titles), "–"]
 
 
-def _count_runs(ledger: Facts, n: int) -> str:
+def _count_runs(ledger: Ledger, n: int) -> str:
     counts = []
     for status, title in _STATUS_TITLES.items():
         fact = tables.count_fact_id(n, status)

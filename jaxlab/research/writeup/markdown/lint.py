@@ -13,7 +13,7 @@ from typing import Any
 from jaxlab.research.types import ToolError
 from jaxlab.research.writeup import claim_lint, facts, manuscript
 from jaxlab.research.writeup.claim_lint import PLACEHOLDER
-from jaxlab.research.writeup.manuscript import Facts
+from jaxlab.research.writeup.facts import Ledger
 from jaxlab.research.writeup.markdown import citations, formulas, results, syntax
 
 _OPPOSITE = {"better": "worse", "worse": "better", "higher": "lower", "lower": "higher"}
@@ -21,7 +21,7 @@ _OPPOSITE = {"better": "worse", "worse": "better", "higher": "lower", "lower": "
 
 def lint(
     parts: list[syntax.Part],
-    ledger: Facts,
+    ledger: Ledger,
     keys: Collection[str],
     figures: Collection[str],
     cited: Mapping[str, str] | None = None,
@@ -77,11 +77,11 @@ def _plain_text(node: Any) -> str:
     return "".join(map(_plain_text, node.children)) or " "
 
 
-def _check_node(node: Any, ledger: Facts, known: dict[str, Any]) -> None:
+def _check_node(node: Any, ledger: Ledger, known: dict[str, Any]) -> None:
     def check(placeholder: str) -> str:
         kind, name, fmt = syntax.read_placeholder(placeholder)
         if kind == "fact":
-            facts.with_format(ledger[manuscript.require_fact(ledger, name, True)], fmt)
+            facts.with_format(ledger[manuscript.require_fact(ledger, name)], fmt)
         elif kind == "claim":
             manuscript.expand_claim(name, ledger)
         elif kind == "cite" and name not in known[kind]:
@@ -120,7 +120,7 @@ def _check_cell(cell: Any, names: results.Names) -> Iterator[str]:
 
 
 def _check_sentence(
-    sentence: str, context: str, ledger: Facts, names: results.Names
+    sentence: str, context: str, ledger: Ledger, names: results.Names
 ) -> Iterator[str]:
     if claim_lint.is_cited_finding(sentence, names.arms):
         return
@@ -145,7 +145,7 @@ def _check_sentence(
             yield f"{said}, but {{claim:{claims[0]}}} found {found!r}"
 
 
-def _find_evidence(text: str, ledger: Facts) -> tuple[list[str], bool]:
+def _find_evidence(text: str, ledger: Ledger) -> tuple[list[str], bool]:
     """Returns the evidence that a text's placeholders refer to.
 
     The first result lists the tests, each as "PLAN/COMPARISON", that the text claims or
@@ -179,7 +179,7 @@ def _find_evidence(text: str, ledger: Facts) -> tuple[list[str], bool]:
 
 
 def _agrees(
-    statement: results.Statement, sentence: str, claim: str, ledger: Facts
+    statement: results.Statement, sentence: str, claim: str, ledger: Ledger
 ) -> bool:
     plan, verdict, pair = manuscript.parse_claim(claim, ledger)
     found = str(ledger[verdict["found"]]["value"])

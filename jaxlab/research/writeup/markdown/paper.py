@@ -53,10 +53,7 @@ def lint_markdown(
     entries = {key: entry.bibtex for key, entry in stored.items()}
     entries |= dict.fromkeys(new_keys, new_bibtex)
     cited = {k: entries.get(k, "") for k in syntax.placeholders(parts, "cite")}
-    findings = [*retracted, *lint.lint(parts, ledger, entries, available, cited)]
-    # The ledger above is up to date.
-    remedy = "`facts` lists the claims and facts that exist"
-    return [x.replace("compute the plan's facts first", remedy) for x in findings]
+    return [*retracted, *lint.lint(parts, ledger, entries, available, cited)]
 
 
 def list_shown_figures(workspace: Workspace) -> list[str]:

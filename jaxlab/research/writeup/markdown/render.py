@@ -78,7 +78,7 @@ _SHORT = 700
 class _Writer:
     """Renders syntax trees as Typst."""
 
-    def __init__(self, parts: list[syntax.Part], ledger: manuscript.Facts) -> None:
+    def __init__(self, parts: list[syntax.Part], ledger: facts.Ledger) -> None:
         self.ledger = ledger
         self.floats = syntax.list_floats(parts)
         self.counts = {"figure": 0, "table": 0}
@@ -231,7 +231,7 @@ def _mark_breaks(word: re.Match[str]) -> str:
 def render(
     parts: list[syntax.Part],
     appendix: syntax.Part,
-    ledger: manuscript.Facts,
+    ledger: facts.Ledger,
     footer: str,
     missing: str = "",
 ) -> str:

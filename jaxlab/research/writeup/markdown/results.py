@@ -9,7 +9,7 @@ import re
 from typing import NamedTuple
 
 from jaxlab.research.writeup import claim_lint
-from jaxlab.research.writeup.manuscript import Facts
+from jaxlab.research.writeup.facts import Ledger
 
 _OUTCOMES = (
     r"loss(?:es)?|scores?|accuracy|errors?|perplexity|rewards?|performance|results?"
@@ -123,7 +123,7 @@ class Names(NamedTuple):
     """Every logged metric and its last word, except metrics that describe a setting."""
 
     @classmethod
-    def from_ledger(cls, ledger: Facts) -> Names:
+    def from_ledger(cls, ledger: Ledger) -> Names:
         """Collects the names from a study's facts."""
         arms = frozenset(
             f["selector"]["arm"] for f in ledger.values() if f["op"] == "arm"

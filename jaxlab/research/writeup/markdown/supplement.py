@@ -19,7 +19,7 @@ from jaxlab.research.writeup import (
     scripts,
     tables,
 )
-from jaxlab.research.writeup.manuscript import Facts
+from jaxlab.research.writeup.facts import Ledger
 from jaxlab.research.writeup.markdown.program import describe_patches, format_arm
 from jaxlab.research.writeup.markdown.syntax import escape, fence, format_block
 
@@ -30,7 +30,7 @@ PROGRESS_CAPTION = (
 
 
 def format_supplement(
-    workspace: Workspace, ledger: Facts, shown: Collection[str]
+    workspace: Workspace, ledger: Ledger, shown: Collection[str]
 ) -> str:
     """Returns the supplement as Markdown; `shown` are the paper's own figures."""
     plans = history.load_plans(workspace)
@@ -61,7 +61,7 @@ def format_supplement(
     return "\n\n".join(blocks)
 
 
-def format_cell(ledger: Facts, n: int, op: str, **selector: object) -> str:
+def format_cell(ledger: Ledger, n: int, op: str, **selector: object) -> str:
     """Returns a fact's placeholder, or a dash if the ledger lacks it."""
     name = facts.fact_id(n, op, **selector)
     return f"{{fact:{name}}}" if name in ledger else "–"
@@ -79,7 +79,7 @@ def _format_settings(settings: Mapping[str, Any]) -> str:
     return ", ".join(f"{name}={value}" for name, value in settings.items())
 
 
-def _attempts_table(tries: list[attempts.Attempt], ledger: Facts) -> list[str]:
+def _attempts_table(tries: list[attempts.Attempt], ledger: Ledger) -> list[str]:
     is_timed = any(attempt.step_seconds for attempt in tries)
     lineage = attempts.list_lineage(tries, tries[-1].n)
     rows = []
@@ -110,7 +110,7 @@ def _attempts_table(tries: list[attempts.Attempt], ledger: Facts) -> list[str]:
     return format_table(caption, header, rows)
 
 
-def _format_idea(attempt: attempts.Attempt, ledger: Facts) -> str:
+def _format_idea(attempt: attempts.Attempt, ledger: Ledger) -> str:
     """Returns a try's idea, with the settings, files and budget that it changed."""
     text = escape(attempt.idea)
     changes = [_format_settings(attempt.settings), *attempt.files]
@@ -168,7 +168,7 @@ def label_plan(plans: Plans, n: int, is_withdrawn: bool) -> str:
 
 
 def _arms_table(
-    workspace: Workspace, plans: Plans, ledger: Facts, described: set[str]
+    workspace: Workspace, plans: Plans, ledger: Ledger, described: set[str]
 ) -> list[str]:
     all_plans = history.load_plans(workspace)
     metrics = list(dict.fromkeys(escape(plan["metric"]) for plan in plans.values()))
@@ -216,7 +216,7 @@ def _arms_table(
     return format_table(caption, header, rows)
 
 
-def _tests(workspace: Workspace, plans: Plans, ledger: Facts) -> Iterator[str]:
+def _tests(workspace: Workspace, plans: Plans, ledger: Ledger) -> Iterator[str]:
     retractions = caveats.read_retractions(workspace).by_plan
     for n, plan in plans.items():
         if plan["comparisons"] and n in retractions:

@@ -2,7 +2,6 @@
 
 import functools
 import re
-from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from jaxlab.errors import UserError, format_missing_extra
@@ -158,19 +157,16 @@ def to_document(text: str) -> manuscript.Document:
     return {"title": title, "abstract": abstract, "sections": sections}
 
 
-def iter_markdown(document: manuscript.Document) -> Iterator[tuple[str, str]]:
-    """Yields (location, Markdown) for the title, abstract, headings and blocks."""
-    yield "title", f"# {document['title']}"  # a second paragraph is a byline
-    yield "abstract", document["abstract"]
-    for i, section in enumerate(document["sections"]):
-        yield f"sections[{i}].title", f"## {' '.join(section['title'].split())}"
-        for j, block in enumerate(section["blocks"]):
-            yield f"sections[{i}].blocks[{j}]", format_block(block)
-
-
 def parse_document(document: manuscript.Document) -> list[Part]:
     """Parses each part of a manuscript; the first two are title and abstract."""
-    return [parse(text, location) for location, text in iter_markdown(document)]
+    parts = [parse(f"# {document['title']}", "title")]  # a second paragraph is a byline
+    parts.append(parse(document["abstract"], "abstract"))
+    for i, section in enumerate(document["sections"]):
+        heading = " ".join(section["title"].split())
+        parts.append(parse(f"## {heading}", f"sections[{i}].title"))
+        for j, block in enumerate(section["blocks"]):
+            parts.append(parse(format_block(block), f"sections[{i}].blocks[{j}]"))
+    return parts
 
 
 def format_block(block: dict[str, Any]) -> str:
