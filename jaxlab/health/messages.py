@@ -18,8 +18,8 @@ the workers to stop, and `port` is free at `address` for the next coordinator. `
 is whether any rank is saving, for which it may need those of a stopping host. `done`
 means that the job has succeeded.
 
-Agents also send a "report" (`Report`) several times a second, and "failed" with the
-kind of a command that has failed (`what`) and its error (`why`).
+"warned" has no body and no reply. Agents also send a "report" (`Report`) several times
+a second, and "failed" with the kind of a command (`what`) and its error (`why`).
 
 The names are sent, so they cannot change. Receivers still validate what they use.
 """

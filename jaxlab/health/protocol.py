@@ -37,6 +37,8 @@ REQUEST_FILE = "request.json"
 """Beside the status file: a profile request to all ranks."""
 RESPONSE_FILE = "looked.json"
 """Beside the status file: rank 0's response to a profile request."""
+WARNED_FILE = "warned"
+"""Beside the status file: touched when the supervisor warns of a slowdown or hang."""
 MAX_PROFILE_STEPS = 20
 """Maximum number of profiled steps; the first only marks the start of the second."""
 MAX_UNREPORTED_STEPS = 64

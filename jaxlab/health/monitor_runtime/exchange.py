@@ -6,8 +6,11 @@ No call waits for another rank, so ranks may lag, end early or not monitor at al
 import collections
 import json
 import math
+import zlib
 from collections.abc import Sequence
 from typing import Any, NamedTuple
+
+import jax
 
 from jaxlab.health.monitor_runtime.accounting import RankStep
 
@@ -52,6 +55,29 @@ class Mailbox:
             steps = [RankStep(*step) for step in steps]
             messages.append(Message(rank, steps, profile, is_last))
         return messages
+
+    def claim_hang(self, client: Any, steps: int, place: str | None) -> bool:
+        """Returns whether this rank is the first to report a hang after `steps` steps.
+
+        `place` is the code location at which this rank hangs, and each location is
+        reported by only one rank. None means that this rank only waits for other ranks.
+        Such a wait is reported only if no hang has been reported within one step of
+        `steps`.
+        """
+        folder = f"{self._prefix}/hangs"
+        if place is None:
+            claims = client.key_value_dir_get(folder)
+            if any(abs(int(count) - steps) <= 1 for _, count in claims):
+                return False
+        digest = zlib.crc32((place or "").encode())
+        key = f"{folder}/{steps}-{digest}"
+        try:
+            client.key_value_set(key, str(steps))
+        except jax.errors.JaxRuntimeError as error:
+            if "ALREADY_EXISTS" in str(error):
+                return False
+            raise
+        return True
 
     def request_profile(self, client: Any, number: int) -> None:
         """Asks all ranks for their profile with this number, counted from 1."""

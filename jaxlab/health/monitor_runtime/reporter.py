@@ -17,6 +17,7 @@ from typing import Any
 import jax
 import numpy as np
 
+from jaxlab.errors import UserError
 from jaxlab.health.detectors.step_times.anomalies import FindingsState, update_findings
 from jaxlab.health.detectors.step_times.times import Finding, StepTimes
 from jaxlab.health.monitor_runtime import accounting, slow_device
@@ -26,7 +27,9 @@ from jaxlab.health.monitor_runtime.exchange import Aligner, Mailbox, Message
 from jaxlab.health.monitor_runtime.log_folder import LogFolder
 from jaxlab.health.monitor_runtime.summary import format_summary
 from jaxlab.health.monitor_runtime.timeline import Step, Timeline, is_ready
-from jaxlab.health.monitor_runtime.watchdog import find_hangs
+from jaxlab.health.monitor_runtime.warning_queue import WarningQueue, is_single_stall
+from jaxlab.health.monitor_runtime.watchdog import claim_hang, find_hangs
+from jaxlab.health.protocol import WARNED_FILE
 from jaxlab.system import logs
 
 logger = logs.get_logger(__name__)
@@ -76,7 +79,13 @@ class Reporter:
         self._collectives: dict[int, dict[int, float]] = {}
         self._waits: slow_device.DeviceWaits | None = None
         self._slow_since = 0
+        self._unlocated: list[Finding] = []
+        """Slowdowns on the devices, which a profile may yet attribute to one."""
+        self._locate_until = 0.0
         self._unwritten = collections.deque[Finding]()
+        recorder = timeline.recorder
+        self._warnings = WarningQueue(recorder and recorder.path.with_name(WARNED_FILE))
+        self._is_explained = False
         self._latest: StepTimes | None = None
         self._count = 0
         self._seconds = collections.defaultdict[str, float](float)
@@ -95,6 +104,7 @@ class Reporter:
     def close(self, error: type[BaseException] | None = None) -> None:
         """Reports the remaining steps; after an `error`, without waiting for peers."""
         self._patience *= error is None
+        self._is_explained = error is not None and issubclass(error, UserError)
         self._stop.set()
         for thread in self._threads:
             thread.join(CLOSE_TIMEOUT_S)
@@ -116,7 +126,8 @@ class Reporter:
                 if self._job[0] == 0:
                     self._findings.append(finding)
                     self._unwritten.append(finding)
-                logger.warning(f"warning: {finding}")
+                if claim_hang(self._timeline, self._mailbox, self._stop.wait):
+                    logger.warning(f"warning: {finding}")
 
     def _run(self) -> None:
         is_last = False
@@ -259,29 +270,52 @@ class Reporter:
         self._count += len(times.steps)
         self._findings += findings
         self._latest = times
-        self._announce(findings)
+        self._announce(self._hold_unlocated(findings))
         if self._folder is not None:
             with self._log_failure(f"write in {self._folder.path}"):
                 goodput = self._update_goodput(times)
                 has_numbers = self._timeline.has_step_numbers
                 self._folder.write(times, goodput, ended_at, has_numbers)
-        since = [x.first_step for x in findings if x.cause == "device" and not x.ranks]
+        since = [x.first_step for x in findings if _is_unlocated(x)]
         if is_first and self._profile == "start":
             since.append(int(times.steps[0]))
         if since and self._profile != "never":
             self._request_profile(client, since[0])
 
+    def _hold_unlocated(self, findings: list[Finding]) -> list[Finding]:
+        """Holds back the findings that blame the devices but name no rank.
+
+        A profile may yet show which device is slow. If a finding that names the slow
+        device's rank arrives, the held findings are dropped. Otherwise `_publish`
+        reports them later.
+
+        Returns:
+            The findings that are not held back.
+        """
+        self._unlocated += filter(_is_unlocated, findings)
+        if any(x.cause == "device" and x.ranks for x in findings):
+            self._unlocated = []
+        return [x for x in findings if not _is_unlocated(x)]
+
     def _announce(self, findings: list[Finding]) -> None:
-        """Logs findings and queues them for the folder, but no hang that has ended."""
+        """Queues findings for the log and the folder, except hangs that have ended."""
         hangs = [x.first_step for x in self._findings if x.kind == "hang"]
-        for x in findings:
-            is_stall = x.first_step == x.last_step and x.kind != "loss_spike"
-            if not (is_stall and any(abs(x.first_step - y) <= 1 for y in hangs)):
-                logger.warning(f"warning: {x}")
-                self._unwritten.append(x)
+
+        def was_hang(x: Finding) -> bool:
+            return is_single_stall(x) and any(abs(x.first_step - y) <= 1 for y in hangs)
+
+        findings = [x for x in findings if not was_hang(x)]
+        assert self._latest is not None
+        self._warnings.add(findings, self._latest, time.time())
+        self._unwritten += findings
 
     def _publish(self, is_last: bool) -> None:
-        """Writes the new findings, and updates the overview."""
+        """Logs the warnings that are due, and updates the overview."""
+        if self._unlocated and (is_last or time.monotonic() >= self._locate_until):
+            self._announce(self._unlocated)
+            self._unlocated = []
+        for line in self._warnings.pop(time.time(), is_last, self._is_explained):
+            logger.warning(line)
         if self._latest is None:
             return
         findings = [self._unwritten.popleft() for _ in range(len(self._unwritten))]
@@ -319,6 +353,7 @@ class Reporter:
         if self._profiles_requested < MAX_PROFILES and self._timeline.uses_jax:
             self._profiles_requested += 1
             self._slow_since = since
+            self._locate_until = time.monotonic() + PROFILE_TIMEOUT_S
             self._collectives = {}
             if client is not None:
                 self._mailbox.request_profile(client, self._profiles_requested)
@@ -353,11 +388,19 @@ class Reporter:
         by_rank = [seconds for _, seconds in sorted(self._collectives.items())]
         self._collectives = {}
         if not all(by_rank):
+            self._locate_until = 0.0
             return []
         hidden_n = accounting.measure_hidden_work(steps, times)
         self._waits = slow_device.find_waits(by_rank, times, hidden_n)
+        if self._waits is None:  # else the detectors are about to name the rank
+            self._locate_until = 0.0
         finding = slow_device.describe_slow_devices(by_rank, times, self._slow_since)
         return [finding] if finding else []
+
+
+def _is_unlocated(finding: Finding) -> bool:
+    """Returns whether a finding blames the devices, but no particular one."""
+    return finding.cause == "device" and not finding.ranks
 
 
 def _find_ends(steps: list[Step], start: float) -> list[float]:

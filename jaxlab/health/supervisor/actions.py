@@ -70,6 +70,11 @@ class CheckSlot(NamedTuple):
     slot: Slot
 
 
+@dataclass(frozen=True)
+class AnnounceWarning:
+    """Keeps the program's monitor from repeating a warning."""
+
+
 class DrainOutput(NamedTuple):
     """Displays the rest of rank 0's output, for up to `seconds`."""
 
@@ -110,6 +115,7 @@ Effect = (
     | Kill
     | Profile
     | CheckSlot
+    | AnnounceWarning
     | DrainOutput
     | Record
     | RecordDelays

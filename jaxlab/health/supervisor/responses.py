@@ -16,7 +16,7 @@ from jaxlab.health.supervisor import (
     restarts,
     root_cause,
 )
-from jaxlab.health.supervisor.actions import DrainOutput
+from jaxlab.health.supervisor.actions import AnnounceWarning, DrainOutput
 from jaxlab.health.supervisor.context import Context
 from jaxlab.health.supervisor.progress import estimate_restart_cost
 from jaxlab.health.supervisor.root_cause import Finding
@@ -247,6 +247,8 @@ def report(state: State, finding: Finding, context: Context) -> State:
         located = root_cause.analyze(diagnosis, state.job, state.account.step, context)
         if located.diagnosis.kind == key.kind:
             diagnosis = located.diagnosis
+    if key.kind != Kind.CRASH:
+        context.add(AnnounceWarning())
     context.record("diagnosis", str(diagnosis), **key._asdict(), lines=finding.lines)
     return state._replace(
         reported=key,

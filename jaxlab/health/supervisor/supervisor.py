@@ -151,6 +151,8 @@ class Supervisor:
                 roster.broadcast("request", action._asdict())
             case actions.CheckSlot(slot):
                 roster.start_slot_test(slot)
+            case actions.AnnounceWarning():
+                roster.broadcast("warned", {})
             case actions.DrainOutput(seconds):
                 roster.drain_output(seconds)
             case actions.Record(event, text, fields):

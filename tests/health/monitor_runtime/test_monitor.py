@@ -15,6 +15,7 @@ from jaxlab.errors import UserError
 from jaxlab.health import Finding, monitor
 from jaxlab.health.detectors.step_times.step_log import read_times
 from jaxlab.health.monitor_runtime.reporter import Reporter
+from jaxlab.health.protocol import STATUS_FILE_ENV, WARNED_FILE
 from tests.support.waiting import wait_until
 
 
@@ -101,28 +102,53 @@ def plant_findings(monkeypatch, *reports):
     )
 
 
+@pytest.mark.parametrize("has_warned", [False, True])
+@pytest.mark.parametrize(
+    ("finding", "cause"),
+    [
+        (Finding("slowdown", (), 0, 9, 1.0, "", "input"), "slowdown is input time"),
+        (Finding("garbage_collection", (1,), 0, 9, 1.0, "", "gc"), "gc time on rank 1"),
+        (Finding("stall", (), 5, 5, 100.0, "", "host"), "that stall is host time"),
+    ],
+)
+def test_supervisors_warning_is_not_repeated(
+    has_warned, finding, cause, tmp_path, monkeypatch, caplog
+):
+    finding = finding._replace(message="steps are slow")
+    plant_findings(monkeypatch, [finding])
+    monkeypatch.setenv(STATUS_FILE_ENV, str(tmp_path / "status"))
+    with monitor() as health:
+        if has_warned:
+            (tmp_path / WARNED_FILE).touch()
+        [*map(health.wrap(abs), range(10))]
+    assert health.findings == [finding]
+    assert caplog.text.count("warning: steps are slow") == (not has_warned)
+    assert caplog.text.count(cause) == has_warned
+
+
 @pytest.mark.parametrize("is_located", [False, True])
-def test_each_finding_of_a_slow_device_is_logged(is_located, monkeypatch, caplog):
+def test_slow_device_gives_one_warning(is_located, monkeypatch, caplog):
     slowdown = Finding("slowdown", (), 0, 9, 1.0, "steps are slow", "device")
     straggler = Finding("straggler", (1,), 0, 9, 1.0, "rank 1 is slow", "device")
     reports = [[slowdown], [straggler]][: 1 + is_located]
     plant_findings(monkeypatch, *reports)
     monkeypatch.setattr("jaxlab.health.monitor_runtime.reporter.MIN_PERIOD_S", 0.02)
+    # A profile in which no device stands out would release the first warning.
     monkeypatch.setattr(Reporter, "_serve_profile", lambda self, client: None)
     with monitor() as health:
         step_fn = health.wrap(jax.jit(abs))
         wait_until(lambda: step_fn(1) and len(health.findings) == len(reports))
-    assert [x.message for x in caplog.records] == [f"warning: {x}" for (x,) in reports]
+    assert [x.message for x in caplog.records] == [f"warning: {reports[-1][0]}"]
 
 
-@pytest.mark.parametrize("error", [UserError, ValueError])
-def test_loss_that_stops_the_program_is_reported_once(error, caplog):
+@pytest.mark.parametrize(("error", "count"), [(UserError, 0), (ValueError, 1)])
+def test_loss_that_stops_the_program_is_reported_once(error, count, caplog):
     with pytest.raises(error), monitor() as health:
         for step, loss in enumerate([1.0, 1.0, np.nan, np.nan]):
             with health.timed(step):
                 health.record_loss(loss)
         raise error("the loss of step 2 is not finite")
-    assert len(health.findings) == 1 and caplog.text.count("NaN") == 1
+    assert len(health.findings) == 1 and caplog.text.count("NaN") == count
 
 
 def test_debug_nans_still_raises():

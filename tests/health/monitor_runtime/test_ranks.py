@@ -73,19 +73,19 @@ jax.config.update("jax_num_cpu_devices", 1)
 jax.distributed.initialize(address, 3, rank)
 step = build_step()
 float(step(0.0, False))
-watchdog.HANG_S = 4.0
+watchdog.HANG_S, watchdog.CULPRIT_FIRST_S, watchdog.CLAIM_TIMEOUT_S = 4.0, 3.0, 60.0
 client = watchdog.get_job()[0]
 
-def find_and_tell(*arguments):
-    for finding in watchdog.find_hangs(*arguments):
-        yield finding
-        client.key_value_set(f"logged/{rank}", "yes", True)
+def claim_and_tell(*arguments):
+    is_first = watchdog.claim_hang(*arguments)
+    client.key_value_set(f"decided/{rank}", "yes", True)
+    return is_first
 
 def load():
     for other in range(3):
-        client.blocking_key_value_get(f"logged/{other}", 200_000)
+        client.blocking_key_value_get(f"decided/{other}", 200_000)
 
-reporter.find_hangs = find_and_tell
+reporter.claim_hang = claim_and_tell
 with monitor() as health:
     step_fn = health.wrap(step)
     for number in range(6):
@@ -147,10 +147,10 @@ def test_wait_in_a_host_collective_is_not_the_waiting_ranks_own(tmp_path):
 
 
 @pytest.mark.slow
-def test_each_rank_logs_where_it_hangs(tmp_path):
+def test_hang_is_logged_only_by_the_rank_that_the_others_wait_for(tmp_path):
     logs = [errors for _, errors in run_ranks(HANGING_RANK, 3, tmp_path)]
-    assert [x.count("has made no progress") for x in logs] == [1, 1, 1], logs
-    assert ["it waits in load " in x for x in logs] == [False, True, False]
+    assert [x.count("has made no progress") for x in logs] == [0, 1, 0], logs
+    assert "it waits in load " in logs[1]
 
 
 @pytest.mark.slow

@@ -146,6 +146,7 @@ def test_slow_job_saves_before_its_restart(job):
     logs = [(supervised.health / f"logs/g{i}-r0.log").read_text() for i in (0, 1)]
     steps = [*map(int, re.findall(r"^step (\d+)", "".join(logs), re.MULTILINE))]
     assert steps == [*range(1, len(steps) + 1)]
+    assert "warning: rank 1 has been" not in logs[0]  # the supervisor has warned
     overview = decode_overview(
         (supervised.folder / "monitor/overview.npz").read_bytes()
     )

@@ -42,6 +42,7 @@ from jaxlab.health.protocol import (
     REQUEST_FILE,
     RESPONSE_FILE,
     STATUS_FILE_ENV,
+    WARNED_FILE,
     encode_delays,
     is_saving,
 )
@@ -514,7 +515,7 @@ class _WorkerPool:
         thread.start()
         # A thread that leaves native code while Python shuts down aborts it.
         atexit.register(thread.join, COORDINATOR_EXIT_S)
-        for name in (REQUEST_FILE, RESPONSE_FILE):
+        for name in (REQUEST_FILE, RESPONSE_FILE, WARNED_FILE):
             (self.status_dir / name).unlink(missing_ok=True)
 
     def probe(
@@ -558,6 +559,8 @@ def _handle_command(message: Message, pool: _WorkerPool, channel: Channel) -> No
             channel.send("killed", {"port": free_port(body["address"])})
         elif message.kind == "request":
             write_text(pool.status_dir / REQUEST_FILE, json.dumps(body))
+        elif message.kind == "warned":
+            (pool.status_dir / WARNED_FILE).touch()
         elif message.kind == "tell":
             workers = [*pool.workers.values()]
             put = pool.replies.put
