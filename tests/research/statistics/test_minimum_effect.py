@@ -32,8 +32,8 @@ def test_the_users_margin_reaches_a_plan_or_the_plan_is_rejected(tmp_path):
 
 def test_a_slope_with_a_margin_is_rejected_before_any_run(tmp_path):
     a = write_config(tmp_path, "a")
-    options = {"configs": [a], "compare": [a], "scale": ["level=1.0,2.0,4.0"]}
-    with study(tmp_path / "ws", min_effect=0.1, **options) as context:
+    question = "scale level over 1.0, 2.0, 4.0 of a"
+    with study(tmp_path / "ws", question, configs=[a], min_effect=0.1) as context:
         with pytest.raises(QuestionError, match="min_effect 0.1"):
             parse_question(context)
 
