@@ -36,6 +36,7 @@ def research(capsys):
         (["run", "--workspace", "x"], "pass a question, --compare"),
         (["run", "q", "--budget", "run=3"], "limits are usd"),
         (["run", "q", "--option", "parallel"], "expected NAME=VALUE"),
+        (["run", "q", "--option", "paralel=2"], "paralel is none of set, "),
         (["run", "q", "--modle", "rule"], "perhaps you meant --model"),
         (["run", "q", "--model", "gpt"], "PROVIDER:NAME"),
         (["run", "q", "--model", "openai:x", "--base-url", "http://10.1.1.1/v1"],

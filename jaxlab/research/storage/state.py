@@ -208,7 +208,9 @@ class Study:
     def _on_resume(self, event: Event, data: dict[str, Any]) -> None:
         if "settings" in data:  # for example a larger budget, which tools read too
             self.options = {**self.options, "settings": data["settings"]}
-        if keys := data.get("later_key_envs"):  # runs must not receive these either
+        # Runs must not receive these variables either. Earlier releases had only one.
+        keys = [data["key_env"]] if "key_env" in data else data.get("later_key_envs")
+        if keys:
             names = [*self.options.get("later_key_envs", ()), *keys]
             self.options = {**self.options, "later_key_envs": names}
         if "agent_models" in self.options:
