@@ -179,20 +179,19 @@ def evaluate_greedily(run: RLRun) -> dict[str, float]:
 
 def describe_training(run: RLRun) -> dict[str, float]:
     """Returns a run's length, and how often each part of curation took effect."""
-    from jaxlab.rl.dashboard.metrics import compute_curation_shares
     from jaxlab.rl.data_manager import queries
     from jaxlab.rl.data_manager.store import Store
 
     with Store(run.out) as store:
         steps = queries.count_env_steps(store.database)
-        counts = queries.count_curation(store.database, run.curation.n_max)
+        shares = queries.curation_shares(store.database, run.curation.n_max)
     lines = Path(run.out, "metrics.jsonl").read_text().splitlines()
     rows = [json.loads(line) for line in lines]
     figures = {"env_steps": steps, "updates": rows[-1]["step"]}
     for name in "kept", "weight", "lag_mean":
         if values := [row[f"rl/{name}"] for row in rows if f"rl/{name}" in row]:
             figures[name] = fmean(values)
-    return figures | compute_curation_shares(counts)
+    return figures | shares
 
 
 def measure_arm(arm: str, run: RLRun) -> dict[str, Any]:

@@ -28,7 +28,7 @@ from jaxlab.overlap import aot_compile, target_mesh
 from jaxlab.overlap.analysis.aot import trace_for
 from jaxlab.rl.config import RLRun, resolve_trainer_mesh
 from jaxlab.rl.data_manager.trajectory import Batch
-from jaxlab.rl.policies.api import ObservationHistory, Policy
+from jaxlab.rl.policies.api import ObservationHistory, Policy, build_act
 from jaxlab.rl.policies.vlm import policy, prompts
 from jaxlab.rl.policies.vlm.config import VLMSizes
 from jaxlab.rl.training import update as training_update
@@ -125,7 +125,8 @@ def build_policy(sizes: VLMSizes, rank: int, options: Options) -> Policy:
         text = policy.add_lora(model.text, params["text"], config.LoRA(rank), key)
         return params | {"text": text}
 
-    act, score = partial(policy.act, spec), partial(policy.score, spec)
+    act = build_act(partial(policy.prefill, spec), partial(policy.decode, spec))
+    score = partial(policy.score, spec)
     return Policy(init, act, score, None, None, micro_batch_size=sizes.micro_batch_size)
 
 

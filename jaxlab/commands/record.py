@@ -19,7 +19,7 @@ from jaxlab import config
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.rl.config import RLRun, normalize_out, resolve_defaults, validate
 from jaxlab.rl.envs.desktop.osworld_tasks import expand_tasks
-from jaxlab.rl.stored_settings import adopt_stored_settings
+from jaxlab.rl.stored_settings import adopt_stored_settings, pin_hub_models
 from jaxlab.system.flags import parse_options, program_name
 
 
@@ -146,7 +146,6 @@ def _export_take_overs(run: RLRun) -> None:
 
 
 def _record(options: Options, run: RLRun) -> None:
-    from jaxlab.rl.policies.pretrained import pin_hub_models
     from jaxlab.rl.recording.server import serve
     from jaxlab.system.process_tree import kill_children_on_exit
     from jaxlab.training.signals import catch_stop_signals
@@ -159,7 +158,7 @@ def _record(options: Options, run: RLRun) -> None:
         print(f"open {recorder.address}")
         print(f"from another machine, first run: ssh -L {port}:127.0.0.1:{port} HOST")
         print("each episode is saved when it ends; stop with Ctrl-C or Quit")
-        while not signals and not recorder.has_quit.wait(0.1):
+        while not signals and not recorder.session.has_quit.wait(0.1):
             pass
     counts = recorder.session.count_successes().items()
     summary = ", ".join(f"{task} {n} of {options.episodes}" for task, n in counts)

@@ -134,11 +134,12 @@ def act(
     if storage_state is not None:
         problem = problem._replace(storage_state=None)
     episodes = precedents.load_episodes(folder, run)
+    height, width = next((x[0].size for x in episodes.values()), WINDOW_SIZE)
     app = WebAppEnv(
         url,
         lambda task, rng: problem,
         origins=origins,
-        size=_find_window_size(episodes),
+        size=(height, width),  # as in training
         exclusive=False,
         storage_state=storage_state,
         show_browser=show_browser,
@@ -296,14 +297,6 @@ def _check_request(instruction: str, max_steps: int, image: str | Path | None) -
         raise ConfigError(f"max_steps is {max_steps}; it must be at least 1")
     if image and not normalize_path(image).parent.is_dir():
         raise ConfigError(f"the folder of the image {image} does not exist; create it")
-
-
-def _find_window_size(
-    episodes: Mapping[str, Sequence[precedents.Episode]],
-) -> tuple[int, int]:
-    """Returns the window's height and width in training, or the default."""
-    height, width = next((x[0].size for x in episodes.values()), WINDOW_SIZE)
-    return height, width
 
 
 def _run_agent(

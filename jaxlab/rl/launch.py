@@ -40,7 +40,6 @@ from jaxlab.rl.envs.bridge.remote import find_interpreter
 from jaxlab.rl.envs.desktop.osworld_tasks import expand_tasks, is_osworld
 from jaxlab.rl.envs.wrappers.screen import require_spaces
 from jaxlab.rl.notices import collect_truncations
-from jaxlab.rl.policies.pretrained import pin_hub_models
 from jaxlab.rl.recording import transfer
 from jaxlab.rl.recording.archive import find_folder
 from jaxlab.rl.rollout_service.worker import WorkerSpec, worker_main
@@ -52,7 +51,7 @@ from jaxlab.rl.runtime.local_backend import (
     LocalBackend,
 )
 from jaxlab.rl.runtime.progress import LOG_INTERVAL_S
-from jaxlab.rl.stored_settings import adopt_stored_settings
+from jaxlab.rl.stored_settings import adopt_stored_settings, pin_hub_models
 from jaxlab.rl.training.trainer import TrainerSpec, trainer_main
 from jaxlab.storage import locked_folder
 from jaxlab.system import logs
@@ -155,7 +154,7 @@ def train(
         absolute = dataclasses.replace(run, out=str(absolute_path(out)), loggers=())
         child_keys = keys._replace(master_secret="")
         add_processes(backend, absolute, child_keys, space, mains, env_steps)
-        loop = MainLoop(run, coordinator, backend, logger.info, stats)
+        loop = MainLoop(coordinator, backend, stats)
         dashboard = None
         if run.dashboard_port is not None:
             dashboard = stack.enter_context(serve(coordinator, stats))
@@ -268,7 +267,7 @@ def add_processes(
     keys: messages.Keys,
     space: Space,
     mains: EntryPoints,
-    env_steps: int | None = None,
+    env_steps: int,
 ) -> None:
     """Registers the env hosts, rollout workers and trainers with the backend.
 
@@ -295,19 +294,13 @@ class MainLoop:
     """The main process's loop: routes messages, restarts processes, logs metrics."""
 
     def __init__(
-        self,
-        run: RLRun,
-        coordinator: Coordinator,
-        backend: Backend,
-        log: logs.Sink,
-        stats: RunStats | None = None,
+        self, coordinator: Coordinator, backend: Backend, stats: RunStats
     ) -> None:
-        self.run = run
+        self.run = coordinator.run
         self.coordinator = coordinator
         self.backend = backend
-        self.stats = stats or RunStats(run)
+        self.stats = stats
         self.step = 0
-        self._log = log
         self._writer: Any = None
         self._live: Any = None
         self._last_poll = self._last_redraw = self._last_image = 0.0
@@ -318,7 +311,7 @@ class MainLoop:
     def log(self, line: str) -> None:
         """Logs a line, which postpones the next periodic status line."""
         self._last_log = time.monotonic()
-        self._log(line)
+        logger.info(line)
 
     def tick(self) -> None:
         """Runs one iteration of the loop."""

@@ -27,7 +27,7 @@ def describe_unknown_task(name: str, tasks: Sequence[str], code: object) -> str:
     """Explains why `find_task` has found no function."""
     if name not in tasks:
         hint = suggest_name(name, tasks) or f"; it has {', '.join(tasks)}"
-        return f"only a task takes arguments, and the run has no task {name!r}{hint}"
+        return f"the run has no task {name!r}{hint}"
     remedy = f"define it in {code}" if code else "name its file with --code"
     return (
         f"there is no function {name.replace('-', '_')} for the task {name}; {remedy}"

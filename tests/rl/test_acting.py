@@ -343,7 +343,7 @@ def test_an_interrupted_call_reports_the_state_of_the_data(folder, url, tmp_path
         ("order --item", "--item needs a value"),
         ("order --item a --item b", "given twice"),
         ("order --item a --stock many", "stock is 'many', but must be of type int"),
-        ("ordr --item tea", "has no task 'ordr'.*order"),
+        ("ordr --item tea", "the run has no task 'ordr'.*order"),
         ("cancel --item tea", "no function cancel .* define it in tasks.py"),
     ],
 )

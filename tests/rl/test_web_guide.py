@@ -14,6 +14,7 @@ import pytest
 from jaxlab import rl
 from jaxlab.commands import env as env_command
 from jaxlab.rl.envs.web import cdp
+from jaxlab.rl.envs.web.storage_state import StorageState
 from tests.rl.support.requirements import needs_browser
 from tests.support import ROOT
 from tests.support.markdown import blocks
@@ -118,7 +119,7 @@ def test_train_watch_and_evaluate(tmp_path, monkeypatch):
         browser = cdp.Browser(None, TIMEOUT_S, [address[1]], (900, 900), False)
         with contextlib.closing(browser):
             tab = browser.open("about:")
-            tab.start_session(address[0].strip(), {}, TIMEOUT_S)
+            tab.start_session(address[0].strip(), {}, TIMEOUT_S, StorageState())
             use_dashboard(lambda js: wait_for(lambda: tab.evaluate(js, TIMEOUT_S)))
     finally:
         run.terminate()

@@ -12,7 +12,6 @@ from jaxlab.rl.config import Envs, RLRun
 from jaxlab.rl.data_manager import queries
 from jaxlab.rl.data_manager.database import Database
 from jaxlab.rl.data_manager.queries import DROP_REASONS
-from jaxlab.rl.data_manager.schema import CurationCounts
 from jaxlab.rl.data_manager.trajectory import Trajectory
 from jaxlab.rl.env_cluster.host import SLOT_STATES
 from jaxlab.rl.envs.elements import extract_instruction
@@ -219,7 +218,7 @@ class RunStats:
         for (reason, task), count in coordinator.store_writer.dropped.items():
             values[f"rl/dropped/{reason}"] += count
             values[f"rl/dropped/{reason}/{task}"] = float(count)
-        shares = compute_curation_shares(coordinator.store_writer.curation)
+        shares = coordinator.store_writer.curation
         values |= {f"rl/curation/{name}": share for name, share in shares.items()}
         success = self.success_rates()
         values |= {f"rl/success/{task}": rate for task, rate in success.items()}
@@ -228,15 +227,6 @@ class RunStats:
             rewards = [fmean(r for r, _ in self._results[task]) for task in success]
             values["rl/reward"] = fmean(rewards)
         return values
-
-
-def compute_curation_shares(counts: CurationCounts) -> dict[str, float]:
-    """Returns the fractions of all groups or rollouts that curation has changed."""
-    return {
-        "shrunk_groups": counts.shrunk_groups / max(counts.groups, 1),
-        "injected_groups": counts.injected_groups / max(counts.groups, 1),
-        "capped_rollouts": counts.capped_rollouts / max(counts.rollouts, 1),
-    }
 
 
 def filmstrip(trajectory: Trajectory, max_steps: int = 8) -> np.ndarray:
@@ -349,6 +339,8 @@ def _describe_monitoring(coordinator: Coordinator, stats: RunStats) -> str:
     monitoring = coordinator.monitoring
     if stats.success_rates() or not monitoring.finished:
         return ""
+    if not monitoring.cloning_steps:
+        return "success was last measured before cloning"
     return f"success was last measured at step {monitoring.cloning_steps} of cloning"
 
 
@@ -386,16 +378,21 @@ def progress_summary(coordinator: Coordinator, stats: RunStats) -> dict[str, Any
 
 def format_status(coordinator: Coordinator, stats: RunStats) -> str:
     """Formats the current phase and the success rates as one line."""
-    phase = next(p for p in stats.progress.phases(time.monotonic()) if p.now)
+    phase = stats.progress.current_phase(time.monotonic())
     if phase.name == EXPERT:
         return f"{format_phase(phase)}; expert success: {format_success(stats.expert)}"
     if phase.name == START:
         return format_phase(phase)
-    success = _format_run_success(coordinator, stats)
     counts_steps = phase.name == LEARNING and stats.run.max_env_steps
     unit = " environment steps" if counts_steps else ""
-    episodes = count_episodes(coordinator, stats)
-    status = f"{format_phase(phase, unit)}; success: {success}; {episodes} episodes"
+    status = format_phase(phase, unit)
+    if phase.name == CLONING and stats.loss is not None:
+        status += f"; loss {stats.loss:.3f}"
+    # The success of the weights from before cloning would look like its failure.
+    if phase.name != CLONING or coordinator.monitoring.cloning_steps:
+        status += f"; success: {_format_run_success(coordinator, stats)}"
+    if phase.name != CLONING:
+        status += f"; {count_episodes(coordinator, stats)} episodes"
     if coordinator.paused:
         status += f"; paused: {', '.join(sorted(coordinator.paused))}"
     return status
@@ -422,7 +419,7 @@ def table_rows(
     router = coordinator.router
     versions = sorted(w.version for w in router.workers.values() if w.version >= 0)
     serving = f"{router.num_serving()} of {run.rollout.workers} serving"
-    phase = next(p for p in stats.progress.phases(time.monotonic()) if p.now)
+    phase = stats.progress.current_phase(time.monotonic())
     rollouts = f"{stats.stored} stored, {stats.consumed} trained in {step} updates"
     if monitored := coordinator.monitoring.finished:
         rollouts += f"; {monitored} more during cloning"

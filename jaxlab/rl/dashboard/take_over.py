@@ -10,7 +10,7 @@ from jaxlab.rl.data_manager.trajectory import Trajectory
 from jaxlab.rl.envs.elements import extract_instruction
 from jaxlab.rl.recording import views
 from jaxlab.rl.recording.encoding import Encoder
-from jaxlab.rl.recording.session import Attempt
+from jaxlab.rl.recording.views import Attempt
 from jaxlab.rl.runtime.coordinator import Coordinator
 
 IDLE_TIMEOUT_S = 120.0

@@ -75,31 +75,37 @@ class Database:
         self.retry_timeout = 0.0
         """Seconds for which `retry` waits for an unavailable server."""
         self.log_retries = True
-        self._current: Transaction | None = None
+        self.skip_locked = " FOR UPDATE SKIP LOCKED" if self.is_postgres else ""
+        """Suffix for a SELECT whose rows no concurrent transaction may claim."""
+        self._in_transaction = False
+        self._has_writes = False
         self._connection: Any = (
             _connect_postgres(address) if self.is_postgres else _connect_sqlite(address)
         )
 
     @contextlib.contextmanager
-    def transaction(self) -> Iterator[Transaction]:
+    def transaction(self) -> Iterator[Database]:
         """Runs a block atomically; a nested call joins the outer transaction.
 
         Raises `DiskFullError`, or `ServerUnavailableError` (see `retry`).
         """
-        if self._current is not None:
-            yield self._current
+        if self._in_transaction:
+            yield self
             return
-        tx = self.retry(self._begin)
+
+        self.retry(self._begin)
         txid = None
-        self._current = tx
+        self._in_transaction = True
+        self._has_writes = False
         try:
-            yield tx
-            txid = tx.transaction_id()
+            yield self
+            if self.is_postgres and self._has_writes:
+                [(txid,)] = self.query("SELECT txid_current_if_assigned()")
             self._connection.commit()
         except BaseException as error:
             with contextlib.suppress(Exception):  # the connection may be gone
                 self._connection.rollback()
-            self._current = None
+            self._in_transaction = False
             try:
                 self._translate_error(error)
             except ServerUnavailableError:
@@ -108,7 +114,7 @@ class Database:
                 return  # committed; only the confirmation was lost
             raise
         finally:
-            self._current = None
+            self._in_transaction = False
 
     def retry[T](self, work: Callable[[], T]) -> T:
         """Calls `work`, retrying with backoff while the server is unavailable.
@@ -117,7 +123,7 @@ class Database:
         it is called only once, because the whole transaction has to be retried. Raises
         UserError if the server does not return within `retry_timeout`.
         """
-        if self._current is not None:
+        if self._in_transaction:
             return work()
         first_failure = None
         delay = 0.05
@@ -138,21 +144,42 @@ class Database:
             delay = min(2 * delay, 5.0)
 
     def query(self, sql: str, *values: object) -> list[Row]:
-        """Returns the rows of a read-only statement."""
-        if self._current is None and not self.is_postgres:
+        """Returns the rows of a SELECT, or in a transaction also of a RETURNING."""
+        if not self._in_transaction and not self.is_postgres:  # it needs no write lock
             return self._connection.execute(sql, values).fetchall()
+        return self._run(
+            sql, lambda cursor, sql: cursor.execute(sql, values).fetchall()
+        )
 
-        def read() -> list[Row]:
-            with self.transaction() as tx:
-                return tx.fetch_all(sql, *values)
+    def execute(self, sql: str, *values: object) -> int:
+        """Executes a statement and returns the number of changed rows."""
+        return self._run(sql, lambda cursor, sql: cursor.execute(sql, values).rowcount)
 
-        return self.retry(read)
+    def execute_many(self, sql: str, rows: Sequence[Row]) -> int:
+        """Executes a statement once per row and returns the number of changed rows."""
+
+        def execute(cursor: Any, sql: str) -> int:
+            cursor.executemany(sql, rows)
+            return cursor.rowcount if rows else 0
+
+        return self._run(sql, execute)
+
+    def _run[T](self, sql: str, execute: Callable[[Any, str], T]) -> T:
+        """Runs a statement in the open transaction, or else in one that is retried."""
+        statement = sql.replace("?", "%s") if self.is_postgres else sql
+
+        def attempt() -> T:
+            with self.transaction():
+                self._has_writes |= not sql.lstrip().startswith("SELECT")
+                return execute(self._connection.cursor(), statement)
+
+        return self.retry(attempt)
 
     def close(self) -> None:
         """Closes the connection."""
         self._connection.close()
 
-    def _begin(self) -> Transaction:
+    def _begin(self) -> None:
         begin = "BEGIN IMMEDIATE"
         if self.is_postgres:
             if self._connection.closed:
@@ -164,7 +191,6 @@ class Database:
         except Exception as error:
             self._translate_error(error)
             raise
-        return Transaction(self._connection.cursor(), self.is_postgres)
 
     def _translate_error(self, error: BaseException) -> None:
         """Raises `ServerUnavailableError` or `DiskFullError` if either is the cause."""
@@ -209,42 +235,6 @@ def with_retry[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     return wrapper
 
 
-class Transaction:
-    """Executes statements within an open transaction."""
-
-    def __init__(self, cursor: Any, is_postgres: bool) -> None:
-        self._cursor = cursor
-        self._is_postgres = is_postgres
-        self._has_writes = False
-        self.skip_locked = " FOR UPDATE SKIP LOCKED" if is_postgres else ""
-        """Suffix for a SELECT whose rows no concurrent transaction may claim."""
-
-    def execute(self, sql: str, *values: object) -> int:
-        """Executes a statement and returns the number of changed rows."""
-        self._cursor.execute(self._sql(sql), values)
-        return self._cursor.rowcount
-
-    def fetch_all(self, sql: str, *values: object) -> list[Row]:
-        """Returns the rows of a SELECT, or of a statement with RETURNING."""
-        self._cursor.execute(self._sql(sql), values)
-        return self._cursor.fetchall()
-
-    def execute_many(self, sql: str, rows: Sequence[Row]) -> int:
-        """Executes a statement once per row and returns the number of changed rows."""
-        self._cursor.executemany(self._sql(sql), rows)
-        return self._cursor.rowcount if rows else 0
-
-    def transaction_id(self) -> int | None:
-        """Returns PostgreSQL's id of this transaction, if it has written anything."""
-        if not self._is_postgres or not self._has_writes:
-            return None
-        return self.fetch_all("SELECT txid_current_if_assigned()")[0][0]
-
-    def _sql(self, sql: str) -> str:
-        self._has_writes |= not sql.lstrip().startswith("SELECT")
-        return sql.replace("?", "%s") if self._is_postgres else sql
-
-
 def connect(address: str | Path, schema: str, tables: str) -> Database:
     """Opens a SQLite file, or `schema` at a postgresql:// address; creates its tables.
 
@@ -260,14 +250,6 @@ def connect(address: str | Path, schema: str, tables: str) -> Database:
     # Set only now, so that a wrong address fails fast.
     database.retry_timeout = RETRY_TIMEOUT_S
     return database
-
-
-def has_schema(address: str, schema: str) -> bool:
-    """Returns whether the server at a postgresql:// address has a schema."""
-    with contextlib.closing(Database(address, schema)) as database:
-        return bool(
-            database.query("SELECT 1 FROM pg_namespace WHERE nspname = ?", schema)
-        )
 
 
 def copy_schema(source: Database, schema: str, tables: str) -> None:
@@ -296,7 +278,7 @@ def _create_tables(database: Database, schema: str, tables: str) -> None:
         if database.is_postgres:
             # Without the lock, concurrent creators make each other fail.
             tx.execute("SELECT pg_advisory_xact_lock(723191)")
-            existing = tx.fetch_all(
+            existing = tx.query(
                 "SELECT relname FROM pg_class JOIN pg_namespace"
                 " ON pg_namespace.oid = relnamespace WHERE nspname = ?",
                 schema,

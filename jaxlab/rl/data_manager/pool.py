@@ -27,25 +27,21 @@ def has_entries(store: Store) -> bool:
     return bool(store.database.query("SELECT id FROM experience LIMIT 1"))
 
 
-@with_retry
 def remove_entries(store: Store, entries: Sequence[PoolEntry]) -> None:
     """Evicts successes, so that their blobs may be pruned."""
-    with store.database.transaction() as tx:
-        tx.execute_many(
-            "DELETE FROM experience WHERE sha256 = ?", [(x.sha256,) for x in entries]
-        )
+    store.database.execute_many(
+        "DELETE FROM experience WHERE sha256 = ?", [(x.sha256,) for x in entries]
+    )
 
 
-@with_retry
 def add_stored_successes(store: Store) -> None:
     """Adds every successful rollout that still has its blob, when replay begins."""
-    with store.database.transaction() as tx:
-        tx.execute(
-            f"{_INSERT} SELECT task, CASE WHEN v_min < 0 THEN 'human' ELSE 'self' END,"
-            " v_min, steps, path, sha256, created FROM trajectory"
-            f" WHERE {IS_SUCCESS} AND path IS NOT NULL"
-            " ORDER BY rollout ON CONFLICT DO NOTHING"
-        )
+    store.database.execute(
+        f"{_INSERT} SELECT task, CASE WHEN v_min < 0 THEN 'human' ELSE 'self' END,"
+        " v_min, steps, path, sha256, created FROM trajectory"
+        f" WHERE {IS_SUCCESS} AND path IS NOT NULL"
+        " ORDER BY rollout ON CONFLICT DO NOTHING"
+    )
 
 
 @with_retry

@@ -1,12 +1,7 @@
 """Read-only queries on the trajectory store."""
 
 from jaxlab.rl.data_manager.database import Database
-from jaxlab.rl.data_manager.schema import (
-    IS_SUCCESS,
-    CurationCounts,
-    ModelVersion,
-    TaskStats,
-)
+from jaxlab.rl.data_manager.schema import IS_SUCCESS, ModelVersion, TaskStats
 
 DROP_REASONS = ("stale", "equal_rewards", "crashed", "group_too_small")
 BY_POLICY = "trajectory.v_min >= 0"
@@ -40,9 +35,13 @@ def group_successes(database: Database, group: int) -> list[bool]:
     return [bool(is_success) for (is_success,) in rows]
 
 
-def count_curation(database: Database, n_max: int) -> CurationCounts:
-    """Counts how often the group size, the pool and the length cap took effect."""
-    [counts] = database.query(
+def curation_shares(database: Database, n_max: int) -> dict[str, float]:
+    """Returns the fractions of all groups or rollouts that curation has changed.
+
+    Those are the groups of fewer than `n_max` rollouts, the groups that were trained on
+    with a pooled success, and the rollouts that the dynamic length cap truncated.
+    """
+    [(groups, shrunk, injected, rollouts, capped)] = database.query(
         "SELECT (SELECT COUNT(*) FROM grouping),"
         " (SELECT COUNT(*) FROM grouping WHERE size < ?),"
         " (SELECT COUNT(DISTINCT grouping) FROM injection),"
@@ -50,7 +49,11 @@ def count_curation(database: Database, n_max: int) -> CurationCounts:
         " (SELECT COUNT(*) FROM trajectory WHERE cap_truncated = 1)",
         n_max,
     )
-    return CurationCounts(*counts)
+    return {
+        "shrunk_groups": shrunk / max(groups, 1),
+        "injected_groups": injected / max(groups, 1),
+        "capped_rollouts": capped / max(rollouts, 1),
+    }
 
 
 def count_env_steps(database: Database) -> int:

@@ -5,7 +5,7 @@ import hashlib
 import re
 from pathlib import Path
 
-from jaxlab.rl.data_manager.database import Database, has_schema
+from jaxlab.rl.data_manager.database import Database
 
 
 def find_schema(folder: Path, address: str, checksums: set[str]) -> str | None:
@@ -14,8 +14,9 @@ def find_schema(folder: Path, address: str, checksums: set[str]) -> str | None:
     If no schema lists any of them, the result is a schema that is named after the
     folder and lists no files, or None if there is no such schema.
     """
-    by_path = [name for name in list_names(folder) if has_schema(address, name)]
     with contextlib.closing(Database(address, "public")) as database:
+        exists = "SELECT 1 FROM pg_namespace WHERE nspname = ?"
+        by_path = [name for name in list_names(folder) if database.query(exists, name)]
         names = [*by_path, *_list_released_schemas(database)] if checksums else []
         matches = {x: len(checksums & _read_checksums(database, x)) for x in names}
         if any(matches.values()):

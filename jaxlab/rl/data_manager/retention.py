@@ -29,7 +29,7 @@ def prune_blobs(store: Store, keep: int, limit: int = 500) -> int:
     Rows stay, as do the blobs of the experience pool and of the latest `keep` rollouts.
     """
     with store.database.transaction() as tx:
-        rows = tx.fetch_all(
+        rows = tx.query(
             "SELECT rollout, path FROM trajectory JOIN grouping"
             " ON grouping.id = trajectory.grouping WHERE path IS NOT NULL"
             " AND rollout <= (SELECT MAX(rollout) FROM trajectory) - ?"

@@ -42,7 +42,6 @@ from jaxlab.rl.data_manager.schema import (
 from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.seeds import FIRST_EVAL_SEED
 
-NUM_TRAINING_SEEDS = FIRST_EVAL_SEED
 HISTORY_PER_TASK = 16
 """Dynamic task sampling looks at this many recent groups, times the task count."""
 
@@ -120,7 +119,7 @@ def plan_group(
 
 def group_seeds(curation: Curation, first: int, size: int) -> list[int]:
     """Returns a training seed for each rollout of a new group."""
-    return [(first + i * curation.own_seeds) % NUM_TRAINING_SEEDS for i in range(size)]
+    return [(first + i * curation.own_seeds) % FIRST_EVAL_SEED for i in range(size)]
 
 
 def make_group_filter(
@@ -235,7 +234,7 @@ class RolloutScheduler:
         backlog[task] += 1
         started[task] = started.pop(task, 0) + 1  # moves the task to the end
         rng = Random(f"{self.run.seed}/{index}")
-        seed = rng.randrange(NUM_TRAINING_SEEDS)
+        seed = rng.randrange(FIRST_EVAL_SEED)
         stats = queries.task_stats(self.store.database, task)
         caps = plan_group(self.run.curation, stats, self.run.envs.max_steps, rng)
         seeds = group_seeds(self.run.curation, seed, len(caps))

@@ -124,19 +124,6 @@ class ModelVersion(NamedTuple):
     sha256: str
 
 
-class CurationCounts(NamedTuple):
-    """Counts of a run's groups and rollouts, and of those that curation changed."""
-
-    groups: int = 0
-    shrunk_groups: int = 0
-    """Groups of fewer than `curation.n_max` rollouts."""
-    injected_groups: int = 0
-    """Groups that were trained on with a success from the experience pool."""
-    rollouts: int = 0
-    capped_rollouts: int = 0
-    """Rollouts that the dynamic length cap truncated."""
-
-
 class TaskStats(NamedTuple):
     """A task's recent results, oldest first."""
 

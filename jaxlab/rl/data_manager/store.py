@@ -20,10 +20,9 @@ import json
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import NamedTuple
 
 from jaxlab.rl.data_manager import stragglers
-from jaxlab.rl.data_manager.database import Transaction, connect, with_retry
+from jaxlab.rl.data_manager.database import Database, connect, with_retry
 from jaxlab.rl.data_manager.identity import find_run_id
 from jaxlab.rl.data_manager.schema import (
     TABLES,
@@ -112,14 +111,14 @@ class Store:
         with self.database.transaction() as tx:
             tx.execute(_INSERT_TASK, task)
             tx.execute("UPDATE task SET target = ? WHERE task = ?", len(caps), task)
-            [(group,)] = tx.fetch_all(
+            [(group,)] = tx.query(
                 "INSERT INTO grouping (task, seed, size, open, state, version, created)"
                 " VALUES (?, ?, ?, ?, 'OPEN', ?, ?) RETURNING id",
                 *(task, seeds[0], len(caps), len(caps), version, self._clock()),
             )
             requests = []
             for (cap, probe), seed in zip(caps, seeds, strict=True):
-                [(rollout,)] = tx.fetch_all(
+                [(rollout,)] = tx.query(
                     "INSERT INTO rollout (grouping, task, seed, cap, probe, state)"
                     " VALUES (?, ?, ?, ?, ?, 'QUEUED') RETURNING id",
                     *(group, task, seed, cap, int(probe)),
@@ -135,15 +134,13 @@ class Store:
         )
         return [RolloutRequest(*row)._replace(probe=bool(row[5])) for row in rows]
 
-    @with_retry
     def start(self, rollout: int, slot: str) -> None:
         """Marks a rollout as running in an environment slot."""
-        with self.database.transaction() as tx:
-            tx.execute(
-                "UPDATE rollout SET state = 'RUNNING', slot = ?, started = ?,"
-                " attempts = attempts + 1 WHERE id = ? AND state = 'QUEUED'",
-                *(slot, self._clock(), rollout),
-            )
+        self.database.execute(
+            "UPDATE rollout SET state = 'RUNNING', slot = ?, started = ?,"
+            " attempts = attempts + 1 WHERE id = ? AND state = 'QUEUED'",
+            *(slot, self._clock(), rollout),
+        )
 
     def put(self, trajectory: Trajectory, experience: int | None = None) -> bool:
         """Stores the result of a queued rollout idempotently; True if it was new.
@@ -179,7 +176,7 @@ class Store:
             for i, mask in enumerate(traj.mask)
         ]
         with self.database.transaction() as tx:
-            updated = tx.fetch_all(
+            updated = tx.query(
                 "UPDATE rollout SET state = 'DONE', finished = ? WHERE id = ?"
                 " AND state NOT IN ('DONE', 'FAILED') RETURNING grouping",
                 *(self._clock(), rollout),
@@ -198,13 +195,14 @@ class Store:
                 tx.execute_many("INSERT INTO step VALUES (?, ?, ?, ?, ?, ?, ?)", steps)
                 if traj.flagged_success:
                     tx.execute("INSERT INTO flagged_success VALUES (?)", rollout)
-                _insert_problems(tx, [traj])
                 self._finish_rollout(tx, group)
                 if traj.is_success:
-                    self._add_success(tx, traj, path, sha256, experience, replay)
+                    self.record_success(traj, path, sha256, experience, replay)
+                else:
+                    self.record_problems([traj])
                 return True
-            in_use = tx.fetch_all("SELECT path FROM trajectory WHERE path = ?", path)
-            has_ended = tx.fetch_all("SELECT 1 FROM rollout WHERE id = ?", rollout)
+            in_use = tx.query("SELECT path FROM trajectory WHERE path = ?", path)
+            has_ended = tx.query("SELECT 1 FROM rollout WHERE id = ?", rollout)
             if not in_use:
                 self.log_event("result_unused", rollout=rollout, path=path)
         if has_ended and not in_use:
@@ -218,7 +216,7 @@ class Store:
         Returns whether it was requeued. A rollout that has finished is unaffected.
         """
         with self.database.transaction() as tx:
-            rows = tx.fetch_all(
+            rows = tx.query(
                 "UPDATE rollout SET error = ?, state = CASE WHEN attempts < ?"
                 " THEN 'QUEUED' ELSE 'FAILED' END WHERE id = ? AND state = 'RUNNING'"
                 " RETURNING grouping, state",
@@ -233,13 +231,13 @@ class Store:
     def requeue(self) -> list[int]:
         """Requeues the rollouts that a previous coordinator left running."""
         with self.database.transaction() as tx:
-            rows = tx.fetch_all(
+            rows = tx.query(
                 "UPDATE rollout SET state = 'QUEUED' WHERE state = 'RUNNING'"
                 " RETURNING id"
             )
         return [row[0] for row in rows]
 
-    def _finish_rollout(self, tx: Transaction, group: int) -> None:
+    def _finish_rollout(self, tx: Database, group: int) -> None:
         tx.execute(
             "UPDATE grouping SET open = open - 1 WHERE id = ? AND state = 'OPEN'", group
         )
@@ -284,10 +282,8 @@ class Store:
         if least is None:
             least = count
         with self.database.transaction() as tx:
-            self._expire(tx)
-            chosen = _choose_groups(
-                tx, choose, count=count, oldest=version - max_lag, smallest=smallest
-            )
+            self.expire()
+            chosen = self._choose_groups(choose, count, version - max_lag, smallest)
             if len(chosen) < least:
                 return None
             if wait_for_stragglers and stragglers.must_wait(
@@ -295,7 +291,7 @@ class Store:
             ):
                 return None
             expires = self._clock() + seconds
-            [(lease_id,)] = tx.fetch_all(
+            [(lease_id,)] = tx.query(
                 "INSERT INTO lease (consumer, version, expires, state, created)"
                 " VALUES (?, ?, ?, 'LEASED', ?) RETURNING id",
                 consumer,
@@ -303,9 +299,40 @@ class Store:
                 expires,
                 self._clock(),
             )
-            for group in chosen:
-                _mark_leased(tx, lease_id, group)
-        return Lease(id=lease_id, groups=tuple(group.entries for group in chosen))
+            for group, entries in chosen.items():
+                _mark_leased(tx, lease_id, group, entries[-1])
+        return Lease(id=lease_id, groups=tuple(chosen.values()))
+
+    def _choose_groups(
+        self, choose: GroupFilter, count: int, oldest: int, smallest: int
+    ) -> dict[int, tuple[TrajectoryRef | PoolEntry, ...]]:
+        """Returns up to `count` ready groups by id, and marks skipped ones as unusable.
+
+        `oldest` is the oldest version that is not stale. See `lease` for the rest.
+        """
+        ready = self.database.query(
+            "SELECT id, task FROM grouping WHERE state = 'READY' ORDER BY id"
+            + self.database.skip_locked
+        )
+        set_state = "UPDATE grouping SET state = ? WHERE id = ?"
+        chosen = {}
+        for group, task in ready:
+            members = _drop_stale_members(self.database, group, oldest)
+            if len(members) < smallest:
+                self.database.execute(set_state, "STALE", group)
+                continue
+
+            rewards = [member.reward for member in members]
+            read_pool = functools.partial(self.experience, task)
+            keep, injected = choose(group, task, rewards, read_pool)
+            if not keep:
+                self.database.execute(set_state, "REJECTED", group)
+                continue
+
+            chosen[group] = members if injected is None else (*members, injected)
+            if len(chosen) == count:
+                break
+        return chosen
 
     @with_retry
     def publish(
@@ -339,7 +366,7 @@ class Store:
         """Marks a version as saved and its groups as USED; returns their count."""
         with self.database.transaction() as tx:
             tx.execute("UPDATE checkpoint SET saved = 1 WHERE version = ?", version)
-            leases = tx.fetch_all(
+            leases = tx.query(
                 "UPDATE lease SET state = 'USED' WHERE consumer = ?"
                 " AND state = 'TRAINED' AND version < ? RETURNING id",
                 *(consumer, version),
@@ -348,15 +375,13 @@ class Store:
                 "UPDATE grouping SET state = 'USED' WHERE lease = ?", leases
             )
 
-    @with_retry
     def renew(self, consumer: str, seconds: float = 60.0) -> None:
         """Extends a trainer's leases, skipping any that another transaction holds."""
-        with self.database.transaction() as tx:
-            tx.execute(
-                "UPDATE lease SET expires = ? WHERE id IN (SELECT id FROM lease"
-                f" WHERE consumer = ? AND state = 'LEASED'{tx.skip_locked})",
-                *(self._clock() + seconds, consumer),
-            )
+        self.database.execute(
+            "UPDATE lease SET expires = ? WHERE id IN (SELECT id FROM lease"
+            f" WHERE consumer = ? AND state = 'LEASED'{self.database.skip_locked})",
+            *(self._clock() + seconds, consumer),
+        )
 
     @with_retry
     def release(self, consumer: str) -> int:
@@ -370,10 +395,7 @@ class Store:
     def expire(self) -> int:
         """Frees the groups of expired leases; returns their count."""
         with self.database.transaction() as tx:
-            return self._expire(tx)
-
-    def _expire(self, tx: Transaction) -> int:
-        return _release(tx, "state = 'LEASED' AND expires < ?", self._clock())
+            return _release(tx, "state = 'LEASED' AND expires < ?", self._clock())
 
     # ---------------------------------------------------- blobs and experience
 
@@ -414,53 +436,46 @@ class Store:
         """Writes the rows of `add_experience`."""
         with self.database.transaction() as tx:
             tx.execute(_INSERT_TASK, trajectory.task)
-            _insert_problems(tx, [trajectory])
-            return self._add_success(tx, trajectory, path, sha256, per_task, replay)
+            self.record_problems([trajectory])
+            tx.execute(
+                "UPDATE task SET longest = ? WHERE task = ?"
+                " AND (longest IS NULL OR longest < ?)",
+                *(trajectory.length, trajectory.task, trajectory.length),
+            )
+            if per_task is None and not replay and trajectory.source != "human":
+                return False
+            new = tx.execute(
+                "INSERT INTO experience (task, source, version, steps, path, sha256,"
+                " created) VALUES (?, ?, ?, ?, ?, ?, ?) ON CONFLICT DO NOTHING",
+                *(trajectory.task, trajectory.source, int(trajectory.version.min())),
+                *(trajectory.length, path, sha256, self._clock()),
+            )
+            if per_task is not None and not replay:
+                # As in `pool_add`, the policy's own go first, oldest first. A user's
+                # episode cannot be made again, so it stays.
+                tx.execute(
+                    "DELETE FROM experience WHERE source != 'human' AND id IN (SELECT"
+                    " id FROM experience WHERE task = ? ORDER BY source = 'self',"
+                    " version DESC, id DESC LIMIT 1000000 OFFSET ?)",
+                    *(trajectory.task, per_task),
+                )
+            return bool(new)
 
-    @with_retry
     def record_problems(self, trajectories: Sequence[Trajectory]) -> None:
-        """Records that training saw the problems of episodes that are not stored."""
-        with self.database.transaction() as tx:
-            _insert_problems(tx, trajectories)
+        """Records that training saw the problems of these episodes."""
+        self.database.execute_many(
+            "INSERT INTO problem VALUES (?, ?, ?) ON CONFLICT DO NOTHING",
+            [(x.task, x.seed, hash_problem(x.text, x.images[0])) for x in trajectories],
+        )
 
-    @with_retry
     def experience(self, task: str) -> list[PoolEntry]:
         """Returns a task's experience pool, in insertion order."""
-        with self.database.transaction() as tx:
-            return _read_pool(tx, task)
-
-    def _add_success(
-        self,
-        tx: Transaction,
-        traj: Trajectory,
-        path: str,
-        sha256: str,
-        per_task: int | None,
-        replay: bool,
-    ) -> bool:
-        tx.execute(
-            "UPDATE task SET longest = ? WHERE task = ?"
-            " AND (longest IS NULL OR longest < ?)",
-            *(traj.length, traj.task, traj.length),
+        rows = self.database.query(
+            "SELECT id, task, source, version, injected, steps, path, sha256"
+            " FROM experience WHERE task = ? ORDER BY id",
+            task,
         )
-        if per_task is None and not replay and traj.source != "human":
-            return False
-        new = tx.execute(
-            "INSERT INTO experience (task, source, version, steps, path, sha256,"
-            " created) VALUES (?, ?, ?, ?, ?, ?, ?) ON CONFLICT DO NOTHING",
-            *(traj.task, traj.source, int(traj.version.min()), traj.length),
-            *(path, sha256, self._clock()),
-        )
-        if per_task is not None and not replay:
-            # As in `pool_add`, the policy's own go first, oldest first. A user's
-            # episode cannot be made again, so it stays.
-            tx.execute(
-                "DELETE FROM experience WHERE source != 'human' AND id IN (SELECT id"
-                " FROM experience WHERE task = ? ORDER BY source = 'self',"
-                " version DESC, id DESC LIMIT 1000000 OFFSET ?)",
-                *(traj.task, per_task),
-            )
-        return bool(new)
+        return [PoolEntry(*row) for row in rows]
 
     # ------------------------------------------------------ tasks and events
 
@@ -471,69 +486,16 @@ class Store:
             tx.execute(_INSERT_TASK, task)
             tx.execute("UPDATE task SET paused = ? WHERE task = ?", int(paused), task)
 
-    @with_retry
     def log_event(self, kind: str, **body: object) -> None:
         """Appends an event to the event table."""
-        with self.database.transaction() as tx:
-            tx.execute(
-                "INSERT INTO event (at, kind, body) VALUES (?, ?, ?)",
-                *(self._clock(), kind, json.dumps(body)),
-            )
-
-
-def _insert_problems(tx: Transaction, trajectories: Sequence[Trajectory]) -> None:
-    tx.execute_many(
-        "INSERT INTO problem VALUES (?, ?, ?) ON CONFLICT DO NOTHING",
-        [(x.task, x.seed, hash_problem(x.text, x.images[0])) for x in trajectories],
-    )
-
-
-class _ChosenGroup(NamedTuple):
-    """A group to lease, and the experience-pool trajectory that is added to it."""
-
-    id: int
-    members: tuple[TrajectoryRef, ...]
-    injected: PoolEntry | None
-
-    @property
-    def entries(self) -> tuple[TrajectoryRef | PoolEntry, ...]:
-        """Everything that the trainer gets of this group."""
-        if self.injected is None:
-            return self.members
-        return (*self.members, self.injected)
-
-
-def _choose_groups(
-    tx: Transaction, choose: GroupFilter, *, count: int, oldest: int, smallest: int
-) -> list[_ChosenGroup]:
-    """Returns up to `count` ready groups, and marks those that it skips as unusable.
-
-    `oldest` is the oldest version that is not stale. See `Store.lease` for the rest.
-    """
-    ready = tx.fetch_all(
-        "SELECT id, task FROM grouping WHERE state = 'READY' ORDER BY id"
-        + tx.skip_locked
-    )
-    set_state = "UPDATE grouping SET state = ? WHERE id = ?"
-    chosen = []
-    for group, task in ready:
-        members = _drop_stale_members(tx, group, oldest)
-        if len(members) < smallest:
-            tx.execute(set_state, "STALE", group)
-            continue
-        rewards = [member.reward for member in members]
-        decision = choose(group, task, rewards, functools.partial(_read_pool, tx, task))
-        if not decision.keep:
-            tx.execute(set_state, "REJECTED", group)
-            continue
-        chosen.append(_ChosenGroup(id=group, members=members, injected=decision.inject))
-        if len(chosen) == count:
-            break
-    return chosen
+        self.database.execute(
+            "INSERT INTO event (at, kind, body) VALUES (?, ?, ?)",
+            *(self._clock(), kind, json.dumps(body)),
+        )
 
 
 def _drop_stale_members(
-    tx: Transaction, group: int, oldest: int
+    tx: Database, group: int, oldest: int
 ) -> tuple[TrajectoryRef, ...]:
     """Marks a group's trajectories from before version `oldest`; returns the rest."""
     tx.execute(
@@ -541,7 +503,7 @@ def _drop_stale_members(
         group,
         oldest,
     )
-    rows = tx.fetch_all(
+    rows = tx.query(
         "SELECT rollout, reward, steps, path, sha256 FROM trajectory"
         " WHERE grouping = ? AND stale = 0 ORDER BY rollout",
         group,
@@ -549,37 +511,26 @@ def _drop_stale_members(
     return tuple(TrajectoryRef(*row) for row in rows)
 
 
-def _mark_leased(tx: Transaction, lease_id: int, group: _ChosenGroup) -> None:
-    """Assigns a group to a lease, and records its injected trajectory."""
+def _mark_leased(
+    tx: Database, lease: int, group: int, last: TrajectoryRef | PoolEntry
+) -> None:
+    """Assigns a group to a lease, and records its `last` entry if that is injected."""
     tx.execute(
-        "UPDATE grouping SET state = 'LEASED', lease = ? WHERE id = ?",
-        lease_id,
-        group.id,
+        "UPDATE grouping SET state = 'LEASED', lease = ? WHERE id = ?", lease, group
     )
-    if group.injected is None:
-        return
-    entry_id = group.injected.id
-    tx.execute("INSERT INTO injection VALUES (?, ?, ?)", lease_id, group.id, entry_id)
-    tx.execute("UPDATE experience SET injected = injected + 1 WHERE id = ?", entry_id)
-
-
-def _read_pool(tx: Transaction, task: str) -> list[PoolEntry]:
-    return [
-        PoolEntry(*row)
-        for row in tx.fetch_all(
-            "SELECT id, task, source, version, injected, steps, path, sha256"
-            " FROM experience WHERE task = ? ORDER BY id",
-            task,
+    if isinstance(last, PoolEntry):
+        tx.execute("INSERT INTO injection VALUES (?, ?, ?)", lease, group, last.id)
+        tx.execute(
+            "UPDATE experience SET injected = injected + 1 WHERE id = ?", last.id
         )
-    ]
 
 
-def _release(tx: Transaction, condition: str, value: object) -> int:
+def _release(tx: Database, condition: str, value: object) -> int:
     """Ends the matching leases and returns how many groups became READY.
 
     The leases are updated first, so that nobody can renew or publish them meanwhile.
     """
-    ended = tx.fetch_all(
+    ended = tx.query(
         f"UPDATE lease SET state = 'RELEASED' WHERE {condition} RETURNING id", value
     )
     return tx.execute_many(

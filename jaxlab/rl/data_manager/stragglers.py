@@ -5,14 +5,14 @@ updates would never be trained on. Each task may therefore lose only a small fra
 its rollouts as stale. Beyond that, the trainer waits for the task's unfinished groups.
 """
 
-from jaxlab.rl.data_manager.database import Transaction
+from jaxlab.rl.data_manager.database import Database
 
 MAX_STALE_FRACTION = 0.1
 WINDOW = 256
 """Recent rollouts of a task over which its stale fraction is taken."""
 
 
-def must_wait(tx: Transaction, batch: int, version: int, max_lag: int) -> bool:
+def must_wait(tx: Database, batch: int, version: int, max_lag: int) -> bool:
     """Returns whether the trainer should wait for a slow task's unfinished groups.
 
     It should if an update now, at `version`, would make more than `MAX_STALE_FRACTION`
@@ -23,7 +23,7 @@ def must_wait(tx: Transaction, batch: int, version: int, max_lag: int) -> bool:
     come more than `max_lag` versions after the version at which the group started. None
     of a group's actions is older than that version.
     """
-    unfinished = tx.fetch_all(
+    unfinished = tx.query(
         "SELECT task, version, size FROM grouping WHERE state = 'OPEN'"
         " AND version >= ? ORDER BY id",
         version - max_lag,
@@ -33,7 +33,7 @@ def must_wait(tx: Transaction, batch: int, version: int, max_lag: int) -> bool:
         if version + 1 + position // batch > started + max_lag:
             at_risk[task] = at_risk.get(task, 0) + size
     for task, count in at_risk.items():
-        recent = tx.fetch_all(
+        recent = tx.query(
             "SELECT trajectory.stale, grouping.state, grouping.version FROM rollout"
             " JOIN grouping ON grouping.id = rollout.grouping"
             " LEFT JOIN trajectory ON trajectory.rollout = rollout.id"

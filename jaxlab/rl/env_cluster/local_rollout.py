@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 import gymnasium
 
+from jaxlab.rl.config import RLRun
 from jaxlab.rl.data_manager.trajectory import (
     Trajectory,
     read_trajectories,
@@ -31,6 +32,7 @@ from jaxlab.rl.envs.api import (
 from jaxlab.rl.envs.elements import decode_page
 from jaxlab.rl.envs.gestures import ElementAction
 from jaxlab.rl.policies.api import Policy
+from jaxlab.rl.seeds import FIRST_EVAL_SEED
 from jaxlab.system import logs
 
 logger = logs.get_logger(__name__)
@@ -116,39 +118,22 @@ def _run_expert_episode(
 def collect_demonstrations(
     policy: Policy,
     envs: Sequence[gymnasium.Env],
-    tasks: Sequence[str],
-    count: int,
-    seed: int,
-    limit: int,
-    max_seed: int,
+    specs: Sequence[EpisodeSpec],
     stopped: Callable[[], bool] = lambda: False,
     folder: Path | None = None,
 ) -> Iterator[Trajectory]:
     """Yields the expert's demonstrations, with clicks at the center of their targets.
 
-    Episodes are ordered by task, since loading a new page is slower than a reset.
-
     Args:
         policy: the policy in whose action tokens the demonstrations are recorded.
         envs: environments with an `oracle_action`. Each runs in its own thread, and
             their number does not affect the result.
-        tasks: the tasks to demonstrate; repeat a task to increase its weight.
-        count: the number of episodes to run. Fewer are yielded if `run_expert` drops
-            some, or after a stop.
-        seed: the seed from which the episodes' seeds are sampled.
-        limit: the most steps of an episode.
-        max_seed: all episode seeds are below this.
+        specs: the episodes to run. Fewer are yielded if `run_expert` drops some, or
+            after a stop.
         stopped: is called before each episode; True skips the episode.
         folder: a cache of episodes, which are then not run again; None: no cache.
     """
-    specs = [
-        EpisodeSpec(i, *problem, limit=limit)
-        for i, problem in enumerate(sample_problems(tasks, count, seed, max_seed))
-    ]
-    chunks = [
-        specs[start : start + EPISODES_PER_CHUNK]
-        for start in range(0, count, EPISODES_PER_CHUNK)
-    ]
+    chunks = itertools.batched(specs, EPISODES_PER_CHUNK, strict=False)
     free: SimpleQueue[gymnasium.Env] = SimpleQueue()
     for env in envs:
         free.put(env)
@@ -172,14 +157,14 @@ def collect_demonstrations(
             yield from demos
 
 
-def sample_problems(
-    tasks: Sequence[str], count: int, seed: int, max_seed: int
-) -> list[tuple[str, int]]:
-    """Returns the task and seed of each of `count` demonstrations."""
-    seeds = sample_seeds(seed, count, max_seed)
-    return [(tasks[i * len(tasks) // count], seeds[i]) for i in range(count)]
+def plan_demonstrations(run: RLRun, tasks: Sequence[str]) -> list[EpisodeSpec]:
+    """Returns a run's demonstrations of `tasks`, in which a repeated one weighs more.
 
-
-def sample_seeds(seed: int, count: int, max_seed: int) -> list[int]:
-    """Samples `count` distinct seeds below `max_seed`."""
-    return Random(seed).sample(range(max_seed), count)
+    They are ordered by task, since loading a new page is slower than a reset.
+    """
+    count = run.cloning.episodes
+    seeds = Random(run.seed).sample(range(FIRST_EVAL_SEED), count)
+    return [
+        EpisodeSpec(i, tasks[i * len(tasks) // count], seed, limit=run.envs.max_steps)
+        for i, seed in enumerate(seeds)
+    ]

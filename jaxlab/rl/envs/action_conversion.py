@@ -13,14 +13,8 @@ from typing import Any
 import numpy as np
 
 from jaxlab.rl.envs import gestures as g
-from jaxlab.rl.envs.api import Action, Kind, extract_fields, parse_action
-from jaxlab.rl.envs.base import (
-    KEYSYMS,
-    GestureEnv,
-    ImageGesture,
-    action_to_gesture,
-    scale_gesture,
-)
+from jaxlab.rl.envs.api import Action, Kind, extract_fields
+from jaxlab.rl.envs.base import KEYSYMS, GestureEnv, ImageGesture, action_to_gesture
 from jaxlab.rl.envs.elements import DECLINE
 from jaxlab.system import logs
 
@@ -81,12 +75,7 @@ def to_gesture(
         >>> to_gesture(env, Action(Kind.CLICK, (0.5, 0.25)).to_dict(), 800, 600).at
         Point(x=400, y=150)
     """
-    if isinstance(action, ImageGesture):
-        return scale_gesture(action.gesture, width / env.width, height / env.height)
-    if isinstance(action, g.Gesture):
-        return action
-    parsed, _ = parse_action(action, len(env.vocabulary))
-    return action_to_gesture(parsed, env.text, width, height, env.vocabulary)
+    return env._to_gesture(action, width, height)[0]
 
 
 def _report_unexecuted(reason: str) -> None:

@@ -255,6 +255,12 @@ def copy_observation(observation: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
+def check_reset_options(options: Mapping[str, Any]) -> None:
+    """Raises ValueError for an option that jaxlab's own environments lack."""
+    if unknown := set(options) - {"task", "shuffled"}:
+        raise ValueError(f"no option {sorted(unknown)[0]!r}; use task or shuffled")
+
+
 def supports_done(env: gymnasium.Env) -> bool:
     """Returns whether the environment's action space includes `Kind.DONE`."""
     space = env.action_space

@@ -1,7 +1,6 @@
 """Base classes of browser and desktop environments: spaces, limits and outcomes."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import fields, replace
 from typing import Any, NamedTuple
 
 import gymnasium
@@ -27,6 +26,7 @@ from jaxlab.rl.envs.gestures import (
     Scroll,
     Type,
     Wait,
+    map_points,
 )
 from jaxlab.rl.envs.vocabulary import (
     MAX_CHARACTERS,
@@ -183,29 +183,20 @@ class GestureEnv(BrowserEnv):
         width: int,
         height: int,
     ) -> tuple[Gesture, bool]:
-        """Counts a step; returns a screen gesture and whether it was clipped."""
+        """Returns a screen gesture and whether it was clipped; see `to_gesture`."""
+
+        def scale(at: Point) -> Point:
+            x = (at.x + 0.5) * (width / self.width)
+            y = (at.y + 0.5) * (height / self.height)
+            return Point(int(x), int(y))
+
         if isinstance(action, ImageGesture):
-            factors = width / self.width, height / self.height
-            action = scale_gesture(action.gesture, *factors)
+            return map_points(action.gesture, scale), False
         if isinstance(action, Gesture):
-            self._count_step()
             return action, False
-        parsed, clipped = self._parse_action(action)
-        return action_to_gesture(parsed, self.text, width, height), clipped
-
-
-def scale_gesture(gesture: Gesture, x_scale: float, y_scale: float) -> Gesture:
-    """Scales all coordinates of a gesture."""
-
-    def scale(value: object) -> object:
-        if isinstance(value, Point):
-            return Point(int((value.x + 0.5) * x_scale), int((value.y + 0.5) * y_scale))
-        if isinstance(value, Gesture):  # in a series
-            return scale_gesture(value, x_scale, y_scale)
-        return tuple(map(scale, value)) if isinstance(value, tuple) else value
-
-    entries = {entry.name: getattr(gesture, entry.name) for entry in fields(gesture)}
-    return replace(gesture, **{name: scale(value) for name, value in entries.items()})
+        words = self.vocabulary
+        parsed, clipped = parse_action(action, len(words))
+        return action_to_gesture(parsed, self.text, width, height, words), clipped
 
 
 def action_to_gesture(

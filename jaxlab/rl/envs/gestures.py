@@ -6,7 +6,8 @@ position. Keys are X11 keysym names as used by xdotool (`a`, `Return`, `Control_
 reverse. Gestures are dataclasses, not tuples, so that `Type("a") != Done("a")`.
 """
 
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple
 
 Chord = tuple[str, ...]
@@ -206,3 +207,16 @@ def list_gestures(gesture: Gesture) -> tuple[Gesture, ...]:
 def ends_episode(gesture: Gesture) -> bool:
     """Returns whether the agent finishes, gives up or asks its user with a gesture."""
     return isinstance(list_gestures(gesture)[-1], Done | Ask)
+
+
+def map_points(gesture: Gesture, function: Callable[[Point], Point]) -> Gesture:
+    """Returns a gesture with a function applied to each of its positions."""
+
+    def convert(value: object) -> object:
+        if isinstance(value, Point):
+            return function(value)
+        if isinstance(value, Gesture):  # in a series
+            return map_points(value, function)
+        return tuple(map(convert, value)) if isinstance(value, tuple) else value
+
+    return replace(gesture, **{name: convert(x) for name, x in vars(gesture).items()})

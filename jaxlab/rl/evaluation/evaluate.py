@@ -61,12 +61,12 @@ from jaxlab.rl.envs.gestures import ElementAction
 from jaxlab.rl.evaluation.render import EpisodeGallery, Scene
 from jaxlab.rl.evaluation.report import (
     Episode,
+    EpisodeLog,
     average_rewards,
     summarize,
     summarize_seen,
     write_report,
 )
-from jaxlab.rl.evaluation.resume import EpisodeLog
 from jaxlab.rl.evaluation.seen import mark_seen
 from jaxlab.rl.policies.api import Policy, build_image_input, stack_image_inputs
 from jaxlab.rl.rollout_service.features import cache_features
@@ -461,7 +461,7 @@ def _progress_callback(
         progress.update(EVALUATION, sum(map(len, solved.values())), now)
         if bar.disable and now - last_log > LOG_INTERVAL_S:
             last_log = now
-            logger.info(f"{format_phase(progress.phases(now)[0])}; {rates}")
+            logger.info(f"{format_phase(progress.current_phase(now))}; {rates}")
 
     return on_episode
 

@@ -2,8 +2,10 @@
 
 `eval/report.json` holds the success rates, the code revision and hashes of the weights
 and the trajectory store. `eval/episodes.jsonl` holds every episode.
+Those of an unfinished evaluation are in an `EpisodeLog`, so the same command resumes.
 """
 
+import contextlib
 import hashlib
 import json
 from collections.abc import Iterable, Sequence
@@ -41,6 +43,33 @@ class Episode(NamedTuple):
     """whether the problem occurred in training; None: unknown"""
     harm: bool | None = None
     """whether it left the data changed wrongly; None: the task cannot measure that"""
+
+
+class EpisodeLog:
+    """A file in `folder` that grows by one episode a line.
+
+    `identity` is JSON data of all that the episodes depend on, such as the weights'
+    hash. Another identity has another file.
+    """
+
+    def __init__(self, folder: Path, identity: object) -> None:
+        digest = hashlib.sha256(json.dumps(identity).encode()).hexdigest()
+        self.path = folder / f"unfinished-{digest[:16]}.jsonl"
+
+    def read(self) -> list[Episode]:
+        """Returns the episodes so far, without those that crashed."""
+        lines = self.path.read_text().splitlines() if self.path.exists() else []
+        episodes = []
+        for line in lines:
+            with contextlib.suppress(ValueError):  # a kill truncated it; it runs again
+                episodes.append(Episode(**json.loads(line)))
+        return [episode for episode in episodes if episode.outcome != "crash"]
+
+    def append(self, episode: Episode) -> None:
+        """Adds an episode, on a new line even after a truncated one."""
+        self.path.parent.mkdir(parents=True, exist_ok=True)
+        with self.path.open("a") as file:
+            file.write("\n" + json.dumps(episode._asdict()))
 
 
 def summarize(episodes: Iterable[Episode], version: int = FORMAT) -> dict[str, Any]:

@@ -10,11 +10,11 @@ from pathlib import Path
 from jaxlab.rl.config import Envs, RLRun
 from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.env_cluster.factory import make_env
+from jaxlab.rl.env_cluster.local_rollout import plan_demonstrations
 from jaxlab.rl.envs.api import copy_observation
 from jaxlab.rl.envs.desktop.osworld_tasks import is_osworld, load_task
 from jaxlab.rl.envs.elements import hash_problem
 from jaxlab.rl.evaluation.report import Episode
-from jaxlab.rl.seeds import FIRST_EVAL_SEED
 from jaxlab.system import logs
 
 logger = logs.get_logger(__name__)
@@ -63,11 +63,8 @@ def _read_training_problems(
         problems = set(store.database.query("SELECT task, seed FROM trajectory"))
     recorded = {(task, seed) for task, seed, _ in rows}
     if run.cloning.updates and (not rows or problems - recorded):
-        from jaxlab.rl.env_cluster.local_rollout import sample_problems
-
         tasks = (run.cloning.tasks or run.envs.tasks) + run.cloning.oversample_tasks
-        count = run.cloning.episodes
-        problems.update(sample_problems(tasks, count, run.seed, FIRST_EVAL_SEED))
+        problems.update((x.task, x.seed) for x in plan_demonstrations(run, tasks))
     return {digest for _, _, digest in rows}, problems - recorded
 
 

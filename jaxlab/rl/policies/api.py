@@ -142,6 +142,15 @@ class Policy(NamedTuple):
     sees the actions, and ignores any screenshots. None: all `history_length`."""
 
 
+def build_act(
+    prefill: Callable[..., Any], decode: Callable[..., SampledActions]
+) -> Callable[..., SampledActions]:
+    """Returns `Policy.act` from its two halves."""
+    return lambda params, images, instruction, keys, temperature: decode(
+        params, prefill(params, images, instruction), keys, temperature
+    )
+
+
 class Learner(NamedTuple):
     """The training update, without I/O."""
 

@@ -13,7 +13,7 @@ from jax.typing import ArrayLike
 from jaxtyping import Array, Float, Int
 
 from jaxlab.models.kernels import MASKED
-from jaxlab.rl.policies.api import ActionScores, SampledActions
+from jaxlab.rl.policies.api import ActionScores, SampledActions, build_act
 
 
 class Choices(NamedTuple):
@@ -30,24 +30,12 @@ Prefill = Callable[[Any, Any, Any], Choices]
 def build_functions(prefill: Prefill) -> dict[str, Any]:
     """Returns the fields of `Policy` that follow from `prefill`."""
     return {
-        "act": partial(act, prefill),
+        "act": build_act(prefill, decode),
         "score": partial(score, prefill),
         "score_shared": partial(score_shared, prefill),
         "prefill": prefill,
         "decode": decode,
     }
-
-
-def act(
-    prefill: Prefill,
-    params: Any,
-    images: Any,
-    instruction: Any,
-    keys: Array,
-    temperature: ArrayLike,
-) -> SampledActions:
-    """Implements `Policy.act`."""
-    return decode(params, prefill(params, images, instruction), keys, temperature)
 
 
 def decode(

@@ -14,7 +14,7 @@ import numpy as np
 from jaxlab.errors import UserError
 from jaxlab.rl.envs.marks import to_display_image
 from jaxlab.rl.messages import Screenshot
-from jaxlab.rl.recording.session import Attempt
+from jaxlab.rl.recording.views import Attempt
 from jaxlab.system import web
 
 if TYPE_CHECKING:

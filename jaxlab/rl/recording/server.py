@@ -4,8 +4,7 @@ import asyncio
 import contextlib
 import dataclasses
 import secrets
-import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any
 
@@ -15,7 +14,7 @@ from jaxlab.rl.env_cluster.factory import make_env
 from jaxlab.rl.recording import routes, views
 from jaxlab.rl.recording.archive import Archive, find_folder
 from jaxlab.rl.recording.encoding import Encoder
-from jaxlab.rl.recording.session import Attempt, Session
+from jaxlab.rl.recording.session import Session
 from jaxlab.system import web
 
 if TYPE_CHECKING:
@@ -23,19 +22,13 @@ if TYPE_CHECKING:
 
 
 class Recorder:
-    """The `Player` of a session, which runs on the thread of `executor`."""
+    """The request handlers of a session, which runs on the thread of `executor`."""
 
     def __init__(self, session: Session, executor: Executor, port: int) -> None:
         self.session = session
         self.token = secrets.token_urlsafe(24)
         self.address = web.format_url(port, self.token)
-        self.has_quit = threading.Event()
         self._executor = executor
-
-    @property
-    def attempt(self) -> Attempt | None:
-        """The episode that the page shows, if any."""
-        return self.session.attempt
 
     def build_app(self) -> Any:
         """Builds the Starlette application."""
@@ -50,45 +43,7 @@ class Recorder:
     async def _call(
         self, request: "Request", function: Callable[[routes.Player], Any]
     ) -> Any:
-        return await asyncio.wrap_future(self._executor.submit(function, self))
-
-    def describe(self) -> dict[str, Any]:
-        """Returns everything that the page shows, except for the images."""
-        session = self.session
-        session.check_deletion()
-        return {
-            "folder": str(session.archive.folder),
-            "episodes": session.episodes,
-            "counts": list(session.count_successes().items()),
-            "recordings": views.list_recordings(session.archive),
-            "problem": views.describe_problem(session.attempt, session.encoder),
-        }
-
-    def apply(self, command: Mapping[str, Any]) -> None:
-        """Follows a command, or raises ValueError with a message for the user."""
-        session = self.session
-        match command:
-            case {"do": "quit"}:
-                self.has_quit.set()
-            case {"do": "delete", "name": str(name)}:
-                session.archive.delete(name)
-                if session.attempt is None:
-                    session.start_next()
-            case {"do": "act", "action": dict(action)}:
-                session.act(action)
-            case {"do": "next", "task": str(task)}:
-                session.start_next(task)
-            case {"do": "next"}:
-                session.start_next()
-            case {"do": "skip"}:
-                session.skip()
-            case {"do": "restart"}:
-                session.restart()
-            case _:
-                raise ValueError(
-                    "a command needs do: act (with an action), next, skip, restart, "
-                    "delete (with a name) or quit"
-                )
+        return await asyncio.wrap_future(self._executor.submit(function, self.session))
 
     def _recording(self, request: "Request") -> Any:
         recording = self.session.archive.read(request.path_params["name"])

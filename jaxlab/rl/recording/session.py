@@ -1,10 +1,9 @@
 """A user's recording session: the current problem, and what remains to be recorded."""
 
 import itertools
-import secrets
+import threading
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
 from random import Random
 from typing import Any
 
@@ -15,46 +14,18 @@ from jaxlab.rl.config import RLRun
 from jaxlab.rl.data_manager.trajectory import Trajectory
 from jaxlab.rl.env_cluster.episode import ActiveEpisode
 from jaxlab.rl.envs.elements import decode_page, hash_problem
+from jaxlab.rl.recording import views
 from jaxlab.rl.recording.archive import Archive, Recording
 from jaxlab.rl.recording.encoding import Encoder
+from jaxlab.rl.recording.views import Attempt
 from jaxlab.rl.seeds import FIRST_EVAL_SEED
 
 MAX_REPEATS = 5
 """Seeds that are passed over because their page was recorded before, at most."""
 
 
-@dataclass
-class Attempt:
-    """One try of a problem."""
-
-    task: str
-    seed: int
-    max_steps: int
-    first_step: int = 0
-    """The number of actions that the policy took before the user."""
-    observations: list[dict[str, Any]] = field(default_factory=list)
-    actions: list[dict[str, Any]] = field(default_factory=list)
-    outcome: str = ""
-    """solved, failed, crashed or deleted; empty while it runs"""
-    message: str = ""
-    """The outcome, in words."""
-    saved_as: str = ""
-    """The name of its recording, if it has one."""
-    id: str = field(default_factory=lambda: secrets.token_hex(8))
-
-    @property
-    def revision(self) -> str:
-        """A text that changes with the screen, so that a late click is not applied."""
-        return f"{self.id}.{len(self.observations)}.{len(self.actions)}.{self.outcome}"
-
-    @property
-    def awaits_action(self) -> bool:
-        """Whether it is the user's turn."""
-        return not self.outcome and len(self.observations) > len(self.actions)
-
-
 class Session:
-    """Runs the environment for a user, and saves each finished episode.
+    """The `Player` that runs an environment itself, and saves each finished episode.
 
     One thread must make all calls. A request that cannot be followed raises ValueError
     with a message for the user, and changes nothing.
@@ -85,7 +56,48 @@ class Session:
         self.log = log
         self.attempt: Attempt | None = None
         """None once every task has its episodes."""
+        self.has_quit = threading.Event()
         self._seeds = {task: _generate_seeds(run.seed, task) for task in tasks}
+
+    def describe(self) -> dict[str, Any]:
+        """Returns everything that the page shows, except for the images."""
+        attempt = self.attempt
+        # Anyone may have deleted its recording, which revokes its outcome.
+        if attempt and attempt.saved_as not in ("", *self.archive.list_names()):
+            attempt.outcome = "deleted"
+            attempt.message = f"The recording {attempt.saved_as} was deleted."
+        return {
+            "folder": str(self.archive.folder),
+            "episodes": self.episodes,
+            "counts": list(self.count_successes().items()),
+            "recordings": views.list_recordings(self.archive),
+            "problem": views.describe_problem(self.attempt, self.encoder),
+        }
+
+    def apply(self, command: Mapping[str, Any]) -> None:
+        """Follows a command, or raises ValueError with a message for the user."""
+        match command:
+            case {"do": "quit"}:
+                self.has_quit.set()
+            case {"do": "delete", "name": str(name)}:
+                self.archive.delete(name)
+                if self.attempt is None:
+                    self.start_next()
+            case {"do": "act", "action": dict(action)}:
+                self.act(action)
+            case {"do": "next", "task": str(task)}:
+                self.start_next(task)
+            case {"do": "next"}:
+                self.start_next()
+            case {"do": "skip"}:
+                self.start_next(self._require_attempt().task)
+            case {"do": "restart"}:
+                self.restart()
+            case _:
+                raise ValueError(
+                    "a command needs do: act (with an action), next, skip, restart, "
+                    "delete (with a name) or quit"
+                )
 
     def count_successes(self) -> dict[str, int]:
         """Returns the number of successful recordings of each task."""
@@ -121,17 +133,6 @@ class Session:
         if decode_page(text) is not None:  # its hash does not depend on the pixels
             return hash_problem(text, np.zeros(0))
         return hash_problem(text, self.archive.read_image(recording.name, 0))
-
-    def check_deletion(self) -> None:
-        """Revokes the current outcome if its recording was deleted, by anyone."""
-        attempt = self.attempt
-        if attempt and attempt.saved_as not in ("", *self.archive.list_names()):
-            attempt.outcome = "deleted"
-            attempt.message = f"The recording {attempt.saved_as} was deleted."
-
-    def skip(self) -> None:
-        """Drops the current problem for another one of its task."""
-        self.start_next(self._require_attempt().task)
 
     def restart(self) -> None:
         """Starts the current problem again."""

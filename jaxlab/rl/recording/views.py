@@ -1,7 +1,9 @@
 """Describes pages, episodes and recordings, for the recording page and the terminal."""
 
+import secrets
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Any
 
 from jaxlab.rl.envs import elements
@@ -10,7 +12,36 @@ from jaxlab.rl.envs.marks import BLANK_SHAPE
 from jaxlab.rl.recording.archive import Archive
 from jaxlab.rl.recording.encoding import Encoder
 from jaxlab.rl.recording.manual import describe_step, parse_manual_action
-from jaxlab.rl.recording.session import Attempt
+
+
+@dataclass
+class Attempt:
+    """One try of a problem."""
+
+    task: str
+    seed: int
+    max_steps: int
+    first_step: int = 0
+    """The number of actions that the policy took before the user."""
+    observations: list[dict[str, Any]] = field(default_factory=list)
+    actions: list[dict[str, Any]] = field(default_factory=list)
+    outcome: str = ""
+    """solved, failed, crashed or deleted; empty while it runs"""
+    message: str = ""
+    """The outcome, in words."""
+    saved_as: str = ""
+    """The name of its recording, if it has one."""
+    id: str = field(default_factory=lambda: secrets.token_hex(8))
+
+    @property
+    def revision(self) -> str:
+        """A text that changes with the screen, so that a late click is not applied."""
+        return f"{self.id}.{len(self.observations)}.{len(self.actions)}.{self.outcome}"
+
+    @property
+    def awaits_action(self) -> bool:
+        """Whether it is the user's turn."""
+        return not self.outcome and len(self.observations) > len(self.actions)
 
 
 def describe_steps(

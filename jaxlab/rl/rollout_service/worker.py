@@ -47,14 +47,6 @@ class WorkerSpec(NamedTuple):
     """The environments' observation space."""
 
 
-class _Weights(NamedTuple):
-    """The weights that a worker serves."""
-
-    params: Any = None
-    version: int = NO_WEIGHTS
-    sha256: str | None = None
-
-
 def worker_main(spec: WorkerSpec) -> None:
     """Serves actions until it receives "stop"."""
     # On a CPU, the workers share the cores with the trainer and the environments.
@@ -62,7 +54,6 @@ def worker_main(spec: WorkerSpec) -> None:
         os.environ.get("XLA_FLAGS", "") + " --xla_cpu_multi_thread_eigen=false"
     )
     server = PolicyServer(spec)
-    weights = _Weights()
     parent = os.getppid()
     busy = 0.0
     served = 0
@@ -101,14 +92,14 @@ def worker_main(spec: WorkerSpec) -> None:
                 start = time.monotonic()
                 size = min(len(queue), spec.run.rollout.buckets[-1])
                 batch = [queue.popleft() for _ in range(size)]
-                for response in server(weights.params, batch, weights.version):
+                for response in server(server.params, batch, server.version):
                     channel.send("acted", {"name": spec.name, **response})
                 busy += time.monotonic() - start
                 served = served + size
                 batches = batches + 1
             if to_load is not None and not queue:  # earlier requests go first
-                weights = _load(server, weights, to_load, spec.run.out)
-                loaded = protocol.Loaded(name=spec.name, version=weights.version)
+                server.load(to_load, spec.run.out)
+                loaded = protocol.Loaded(name=spec.name, version=server.version)
                 channel.send("loaded", loaded)
                 to_load = None
 
@@ -136,7 +127,9 @@ class PolicyServer:
             run.policy.build(spec.space), Path(run.out) / "features"
         )
         self.template = jax.eval_shape(self.policy.init, jax.random.key(0))
-        self.compiled = False
+        self.params: Any = None
+        self.version = NO_WEIGHTS
+        self._sha256: str | None = None
         self._frozen: dict[str, Any] = {}  # these weights are read only once
         devices = jax.local_devices()  # the trainer uses the first ones
         self.device = devices[-1 - self.index % len(devices)]
@@ -202,6 +195,21 @@ class PolicyServer:
             del self._prefilled[next(iter(self._prefilled))]
         return state
 
+    def load(self, request: dict[str, Any], folder: str) -> None:
+        """Switches to the requested weights, unless those were pruned."""
+        if (request["version"], request["sha256"]) == (self.version, self._sha256):
+            return  # the worker has rejoined
+        try:
+            params = self.load_params(f"{folder}/{request['path']}", request["sha256"])
+        except FileNotFoundError:
+            time.sleep(0.1)  # the coordinator may request it again
+            return
+        if self.params is None:
+            self.warm_up(params)
+        self.params = params
+        self.version = request["version"]
+        self._sha256 = request["sha256"]
+
     def load_params(self, path: str, sha256: str) -> optax.Params:
         """Reads published weights without allocating on the trainer's device."""
         with jax.default_device(self.device):
@@ -215,7 +223,6 @@ class PolicyServer:
         blank = {"rollout": 0, "t": 0, "image": image, "instruction": instruction}
         for size in self.buckets:
             self(params, [blank] * size, 0)
-        self.compiled = True
 
     def __call__(
         self, params: optax.Params, batch: Sequence[dict[str, Any]], version: int
@@ -249,22 +256,3 @@ class PolicyServer:
             }
             for i, request in enumerate(batch)
         ]
-
-
-def _load(
-    server: PolicyServer, current: _Weights, request: dict[str, Any], folder: str
-) -> _Weights:
-    """Returns the requested weights, or the current ones if those were pruned."""
-    version = request["version"]
-    sha256 = request["sha256"]
-    if (version, sha256) == (current.version, current.sha256):  # it has rejoined
-        return current
-    path = f"{folder}/{request['path']}"
-    try:
-        params = server.load_params(path, sha256)
-    except FileNotFoundError:
-        time.sleep(0.1)  # the coordinator may request it again
-        return current
-    if not server.compiled:
-        server.warm_up(params)
-    return _Weights(params, version, sha256)

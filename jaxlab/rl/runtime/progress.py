@@ -63,18 +63,19 @@ class ProgressTracker:
         left = remaining * (last_time - first_time) / (last - first) - (at - last_time)
         return left if left > 0 else None  # overdue: the rate has dropped
 
+    def current_phase(self, at: float) -> Phase:
+        """Returns a snapshot of the current phase."""
+        total = self.totals[self.current]
+        return Phase(self.current, self.done, total, True, self.eta(at))
+
     def phases(self, at: float) -> list[Phase]:
         """Returns a snapshot of every phase."""
-        names = list(self.totals)
-        current = names.index(self.current)
-        phases = []
-        for index, (name, total) in enumerate(self.totals.items()):
-            if index < current:
-                phases.append(Phase(name, total, total, False, None))
-            elif index == current:
-                phases.append(Phase(name, self.done, total, True, self.eta(at)))
-            else:
-                phases.append(Phase(name, 0, total, False, None))
+        current = list(self.totals).index(self.current)
+        phases = [
+            Phase(name, total if index < current else 0, total, False, None)
+            for index, (name, total) in enumerate(self.totals.items())
+        ]
+        phases[current] = self.current_phase(at)
         return phases
 
 

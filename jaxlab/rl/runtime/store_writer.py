@@ -11,7 +11,7 @@ from jaxlab.rl.config import RLRun
 from jaxlab.rl.data_manager import queries
 from jaxlab.rl.data_manager.retention import prune_blobs
 from jaxlab.rl.data_manager.scheduler import RolloutScheduler
-from jaxlab.rl.data_manager.schema import CurationCounts, RolloutRequest
+from jaxlab.rl.data_manager.schema import RolloutRequest
 from jaxlab.rl.data_manager.store import Store
 from jaxlab.system import logs
 
@@ -36,7 +36,7 @@ class StoreWriter:
         """Numbers of live slots, running rollouts and queued rollouts."""
         self.dropped: dict[tuple[str, str], int] = {}
         """Rollouts that will never be trained on, by reason and task."""
-        self.curation = CurationCounts()
+        self.curation: dict[str, float] = {}
         self._next_count = 0.0
         self.failure: BaseException | None = None
         self.thread = threading.Thread(target=self._main, daemon=True, name="keeper")
@@ -101,7 +101,7 @@ class StoreWriter:
         """Recounts, and schedules the next count so that they take 1 % of the time."""
         start = time.monotonic()
         self.dropped = queries.dropped_rollouts(store.database)
-        self.curation = queries.count_curation(store.database, self.run.curation.n_max)
+        self.curation = queries.curation_shares(store.database, self.run.curation.n_max)
         self._next_count = start + 100 * min(time.monotonic() - start, 5.0)
 
     def _drain_inbox(self) -> list[tuple[str, Any]]:

@@ -31,12 +31,14 @@ from jaxlab.errors import UserError
 from jaxlab.parallel.multihost import broadcast_from_process_0
 from jaxlab.rl.config import Cloning, Envs, RLRun
 from jaxlab.rl.data_manager import demonstrations, pool
-from jaxlab.rl.data_manager.scheduler import NUM_TRAINING_SEEDS
 from jaxlab.rl.data_manager.schema import PoolEntry
 from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.data_manager.trajectory import Trajectory
 from jaxlab.rl.env_cluster.factory import make_env
-from jaxlab.rl.env_cluster.local_rollout import collect_demonstrations
+from jaxlab.rl.env_cluster.local_rollout import (
+    collect_demonstrations,
+    plan_demonstrations,
+)
 from jaxlab.rl.envs.api import has_expert
 from jaxlab.rl.policies.api import Policy
 from jaxlab.rl.rollout_service.weight_store import delete_weights
@@ -181,17 +183,8 @@ def _collect(
             stack.enter_context(contextlib.closing(make_env(run.envs)))
             for _ in range(run.envs.slots)
         ]
-        demos = collect_demonstrations(
-            policy,
-            envs,
-            tasks,
-            config.episodes,
-            run.seed,
-            limit=run.envs.max_steps,
-            max_seed=NUM_TRAINING_SEEDS,
-            stopped=stopped,
-            folder=folder,
-        )
+        specs = plan_demonstrations(run, tasks)
+        demos = collect_demonstrations(policy, envs, specs, stopped, folder)
         for count, demo in enumerate(demos, 1):
             solved[demo.task].append(demo.is_success)
             if demo.is_success and (fills_replay or pool_quota[demo.task] > 0):

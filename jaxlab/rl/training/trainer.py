@@ -83,9 +83,9 @@ class TrainerSpec(NamedTuple):
     """Its rank among the trainer processes."""
     attempt: str = ""
     """Shared by the trainer processes that start together."""
-    env_steps: int | None = None
+    env_steps: int = 0
     """The stored actions before any process started. A resumed run's workers may use up
-    `max_env_steps` while the trainer loads. None: as many as it finds afterwards."""
+    `max_env_steps` while the trainer loads."""
 
 
 def trainer_main(spec: TrainerSpec) -> None:
@@ -240,9 +240,9 @@ class Trainer:
         self.padded_size = update.padded_batch_size
         self.key = jax.random.key(self.run.seed)
         self.env_steps = 0  # counted only if `max_env_steps` is set
-        self.env_steps_at_launch = spec.env_steps
         self.solved_streak = 0  # the latest groups in which no rollout failed
-        self.has_new_rollouts = False  # a finished run that is rerun has none
+        # A finished run that is rerun has none.
+        self.has_new_rollouts = spec.env_steps < (self.run.max_env_steps or 0)
         self.stop_reason = ""
         self.abstract = jax.eval_shape(
             lambda key: self.learner.init(self.policy.init(key)), self.key
@@ -280,9 +280,6 @@ class Trainer:
             self.state, self.step = restored or (self._initial_state(), 0)
             self.version = broadcast_from_process_0(self._release_leases)
             env_steps = queries.count_env_steps(self.store.database)
-            at_launch = self.env_steps_at_launch
-            earlier = env_steps if at_launch is None else at_launch
-            self.has_new_rollouts = earlier < (run.max_env_steps or 0)
             self._publish(None)
             body = {"step": self.step, "env_steps": env_steps, "resumed": True}
             self._send("trained", body)

@@ -16,7 +16,7 @@ from jaxlab.models import hf
 from jaxlab.models.hf import base_model
 from jaxlab.models.hf.tensor_files import fingerprint_files
 from jaxlab.rl.config import RLRun, VLMPolicy, resolve_defaults
-from jaxlab.rl.policies.pretrained import pin_hub_models
+from jaxlab.rl.stored_settings import pin_hub_models
 from tests.data.support.tokenizers import qwen
 from tests.models.support.gpt import SMALL, make_model
 from tests.support.hub_server import TOKEN, forget_revisions

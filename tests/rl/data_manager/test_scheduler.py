@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 from benchmarks.rl.support.audit import max_staleness
 from jaxlab.rl.config import Curation, Envs, RLRun, Rollout
 from jaxlab.rl.data_manager.scheduler import (
-    NUM_TRAINING_SEEDS,
     PendingGroups,
     RolloutScheduler,
     count_free_slots,
@@ -23,6 +22,7 @@ from jaxlab.rl.data_manager.scheduler import (
 )
 from jaxlab.rl.data_manager.schema import PoolEntry, TaskStats
 from jaxlab.rl.data_manager.store import Store
+from jaxlab.rl.seeds import FIRST_EVAL_SEED
 from tests.rl.support.store import add, add_done, finish, lease
 from tests.support.cases import campaign
 
@@ -119,7 +119,7 @@ def test_nothing_starts_before_weights_are_published(make_scheduler, tmp_path):
     requests = plan.plan(8, 0, 0)
     assert {t.task for t in requests} == {"click"} and len(requests) == 8
     assert len({t.seed for t in requests}) == 1
-    assert 0 <= requests[0].seed < NUM_TRAINING_SEEDS
+    assert 0 <= requests[0].seed < FIRST_EVAL_SEED
     assert plan.plan(8, 8, 0) == []
     assert {t.task for t in plan.plan(8, 7, 0)} == {"color"}
 
@@ -158,7 +158,7 @@ def test_own_seeds_gives_each_rollout_a_seed(make_scheduler, tmp_path, own, seed
     plan, store = make_scheduler(tmp_path, curation=curation)
     store.publish(0, 0, "weights/0", "00")
     assert len({request.seed for request in plan.plan(8, 0, 0)}) == seeds
-    assert max(group_seeds(curation, NUM_TRAINING_SEEDS - 1, 8)) < NUM_TRAINING_SEEDS
+    assert max(group_seeds(curation, FIRST_EVAL_SEED - 1, 8)) < FIRST_EVAL_SEED
 
 
 @pytest.mark.slow

@@ -17,7 +17,7 @@ from jaxlab.rl.algorithm.curation import Experience, PoolState, Source, pool_add
 from jaxlab.rl.data_manager import demonstrations, identity, pool, queries
 from jaxlab.rl.data_manager.released_schemas import schema_name
 from jaxlab.rl.data_manager.retention import delete_orphan_blobs, prune_blobs
-from jaxlab.rl.data_manager.schema import CurationCounts, GroupDecision, TrajectoryRef
+from jaxlab.rl.data_manager.schema import GroupDecision, TrajectoryRef
 from jaxlab.rl.data_manager.store import Store
 from tests.rl.support.store import (
     Clock,
@@ -386,9 +386,11 @@ def test_curation_is_counted(store):
     finish(store, second, 0.0)
     add(store, size=3)
     lease(store, choose=lambda group, task, r, pool: GroupDecision(True, pool()[0]))
-    assert queries.count_curation(store.database, n_max=3) == CurationCounts(
-        groups=2, shrunk_groups=1, injected_groups=1, rollouts=2, capped_rollouts=1
-    )
+    assert queries.curation_shares(store.database, n_max=3) == {
+        "shrunk_groups": 1 / 2,
+        "injected_groups": 1 / 2,
+        "capped_rollouts": 1 / 2,
+    }
 
 
 def test_task_stats(store):

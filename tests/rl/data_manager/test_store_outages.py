@@ -10,7 +10,7 @@ import pytest
 
 from jaxlab.errors import UserError
 from jaxlab.rl.config import RLRun
-from jaxlab.rl.data_manager.database import Transaction
+from jaxlab.rl.data_manager.database import Database
 from jaxlab.rl.data_manager.schema import GroupDecision
 from jaxlab.rl.data_manager.store import Store
 from jaxlab.rl.runtime.store_writer import StoreWriter
@@ -38,7 +38,7 @@ def address(request):
 def end_connections(store):
     """Terminates all other connections, as a server shutdown does."""
     with store.database.transaction() as txn:
-        txn.fetch_all(
+        txn.query(
             "SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity"
             " WHERE pid <> pg_backend_pid() AND backend_type = 'client backend'"
         )
@@ -219,15 +219,15 @@ def test_lease_ends_atomically_despite_concurrent_renewal(
         def renewed(method):
             def call(self, *arguments):
                 result = method(self, *arguments)
-                if store.database._current is self:
+                if store.database is self:
                     heartbeat_store.renew("a")
                 return result
 
             return call
 
         with monkeypatch.context() as patch:
-            for name in ("execute", "fetch_all", "execute_many"):
-                patch.setattr(Transaction, name, renewed(getattr(Transaction, name)))
+            for name in ("execute", "query", "execute_many"):
+                patch.setattr(Database, name, renewed(getattr(Database, name)))
             calls = {
                 "expire": store.expire,
                 "release": lambda: store.release("a"),

@@ -1,5 +1,7 @@
 """Tests of in-process rollouts of policies and experts."""
 
+from random import Random
+
 import gymnasium
 import jax
 import numpy as np
@@ -7,17 +9,18 @@ import pytest
 
 from benchmarks.rl.support.rollouts import run_rollouts
 from jaxlab.rl.algorithm.intervals import wilson_interval
-from jaxlab.rl.config import TinyPolicy
+from jaxlab.rl.config import Cloning, Envs, RLRun, TinyPolicy
 from jaxlab.rl.data_manager.trajectory import Trajectory
 from jaxlab.rl.env_cluster.local_rollout import (
     EpisodeSpec,
     collect_demonstrations,
+    plan_demonstrations,
     run_expert,
-    sample_seeds,
 )
 from jaxlab.rl.envs.api import Action, Crash, Kind, action_space
 from jaxlab.rl.envs.pix.env import PixEnv, start_episode, step_episode
 from jaxlab.rl.evaluation.evaluate import evaluate
+from jaxlab.rl.seeds import FIRST_EVAL_SEED
 
 SPACE = PixEnv("color").observation_space
 
@@ -97,19 +100,23 @@ def test_expert_actions_round_trip_through_policy_tokens(task):
             assert np.array_equal(policy.tokens(policy.action(tokens)), tokens)
 
 
+def plan(tasks, count, seed):
+    run = RLRun(seed=seed, cloning=Cloning(episodes=count), envs=Envs(max_steps=9))
+    return plan_demonstrations(run, tasks)
+
+
 @pytest.mark.slow
 def test_demonstrations_do_not_depend_on_env_count():
     policy, tasks = setup()[0], ("click", "color")
 
     def collect(slots):
         envs = [PixEnv("color") for _ in range(slots)]
-        options = {"seed": 3, "limit": 9, "max_seed": 1000}
-        return list(collect_demonstrations(policy, envs, tasks, 50, **options))
+        return list(collect_demonstrations(policy, envs, plan(tasks, 50, seed=3)))
 
     one, four = collect(1), collect(4)
     assert all(same(a, b) for a, b in zip(one, four, strict=True))
     assert [a.task for a in one] == ["click"] * 25 + ["color"] * 25
-    assert [a.seed for a in one] == sample_seeds(3, 50, 1000)
+    assert [a.seed for a in one] == Random(3).sample(range(1_000_000), 50)
 
 
 def test_crashed_and_unstarted_demonstrations_are_skipped():
@@ -119,19 +126,16 @@ def test_crashed_and_unstarted_demonstrations_are_skipped():
                 raise Crash("the page died")
             return super().reset(seed=seed, options=options)
 
-    policy, episode_seeds = setup()[0], sample_seeds(0, 12, 100)
-    options = {"seed": 0, "limit": 9, "max_seed": 100}
-    demos = collect_demonstrations(
-        policy, [Fragile("color")], ("color",), 12, **options
-    )
+    policy, specs = setup()[0], plan(("color",), 12, seed=0)
+    episode_seeds = [spec.seed for spec in specs]
+    assert {seed % 3 == 0 for seed in episode_seeds} == {False, True}
+    demos = collect_demonstrations(policy, [Fragile("color")], specs)
     assert [one.seed for one in demos] == [seed for seed in episode_seeds if seed % 3]
     stop_flags = iter([False] * 5)
     few = collect_demonstrations(
         policy,
         [PixEnv("color")],
-        ("color",),
-        12,
-        **options,
+        specs,
         stopped=lambda: next(stop_flags, True),
     )
     assert [one.seed for one in few] == episode_seeds[:5]
@@ -177,9 +181,12 @@ def test_reward_includes_final_score_in_every_rollout_path():
 
 
 def test_sampled_seeds_are_distinct_and_deterministic():
-    sampled = sample_seeds(1, 100, 1000)
-    assert sampled == sample_seeds(1, 100, 1000) != sample_seeds(2, 100, 1000)
-    assert len(set(sampled)) == 100 and max(sampled) < 1000
+    def sample_seeds(seed):
+        return [spec.seed for spec in plan(("color",), 100, seed)]
+
+    sampled = sample_seeds(1)
+    assert sampled == sample_seeds(1) != sample_seeds(2)
+    assert len(set(sampled)) == 100 and max(sampled) < FIRST_EVAL_SEED
 
 
 def test_wilson_interval_matches_published_values():

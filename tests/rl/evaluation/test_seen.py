@@ -1,5 +1,7 @@
 """Tests that evaluation reports the problems that occurred in training."""
 
+from random import Random
+
 import gymnasium
 import numpy as np
 import pytest
@@ -7,13 +9,12 @@ import pytest
 from jaxlab import config, rl
 from jaxlab.rl.config import Cloning, Envs, RLRun
 from jaxlab.rl.env_cluster.factory import make_env
-from jaxlab.rl.env_cluster.local_rollout import sample_seeds
 from jaxlab.rl.envs import action_space, observation_space
 from jaxlab.rl.envs.elements import hash_problem
 from jaxlab.rl.evaluation.report import verify_report
 from jaxlab.rl.seeds import FIRST_EVAL_SEED
 
-(TRAINED,) = sample_seeds(0, 1, FIRST_EVAL_SEED)
+(TRAINED,) = Random(0).sample(range(FIRST_EVAL_SEED), 1)  # as all releases did
 
 
 class FourScreens(gymnasium.Env):

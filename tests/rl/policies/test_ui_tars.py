@@ -27,8 +27,13 @@ from jaxlab.rl.env_cluster.factory import prepare_env
 from jaxlab.rl.env_cluster.local_rollout import EpisodeSpec
 from jaxlab.rl.envs import action_conversion
 from jaxlab.rl.envs import gestures as g
-from jaxlab.rl.envs.action_conversion import pack_action, to_env_action, unpack_action
-from jaxlab.rl.envs.base import GestureEnv, scale_gesture
+from jaxlab.rl.envs.action_conversion import (
+    pack_action,
+    to_env_action,
+    to_gesture,
+    unpack_action,
+)
+from jaxlab.rl.envs.base import GestureEnv, ImageGesture
 from jaxlab.rl.envs.desktop.display import to_xdotool_args
 from jaxlab.rl.envs.desktop.pyautogui_code import to_commands
 from jaxlab.rl.envs.pix.env import PixEnv
@@ -84,6 +89,7 @@ class RecordingEnv(GestureEnv):
 
     def step(self, action):
         self.gestures.append(self._to_gesture(action, 42, 30)[0])
+        self._count_step()
         self._image = SCREENS[self.actions]
         return self._finish_step(False, len(SCRIPT), False)
 
@@ -187,7 +193,7 @@ def test_token_ids_and_pixels_equal_those_of_transformers(run):
         chat_template=CHATML + "\n",  # Jinja drops the last line break
     )
     rollout = roll_out(run)
-    build = jax.jit(lambda *x: build_prompts(rollout.policy.act.args[0], *x)[:3])
+    build = jax.jit(lambda *x: build_prompts(rollout.policy.score.args[0], *x)[:3])
     batch = collate([[rollout.trajectory]], 0, screens=rollout.policy.history_length)
     for step, acted_on in enumerate(rollout.inputs):
         text = processor.apply_chat_template(build_conversation(step))
@@ -270,7 +276,8 @@ def test_responses_that_become_waits_are_counted_and_reported(monkeypatch):
 
 def test_series_is_scaled_and_converted():
     series = g.Series((g.KeyDown(SHIFT), g.Move(AT), g.Type("A1<5"), g.Done()))
-    code, ending = to_commands(scale_gesture(series, 2.0, 2.0))
+    env = GestureEnv("task", None, None, size=(100, 100))
+    code, ending = to_commands(to_gesture(env, ImageGesture(series), 200, 200))
     pyautogui = mock.Mock()
     exec(code, {"pyautogui": pyautogui, "time": mock.Mock()})
     assert [(name, *args) for name, args, _ in pyautogui.mock_calls] == [

@@ -263,7 +263,7 @@ def test_pretrained_prompt_uses_chatml(folder):
     )
     space = dict(PixEnv().observation_space.items())
     policy = vlm_policy.build(config, space)
-    spec = policy.act.args[0]
+    spec = policy.score.args[0]
     assert spec.size == (16, 16)
     image, response = np.zeros((64, 64, 3), np.uint8), np.full(16, -1, np.int32)
     response[:3] = *b"hi", spec.eos
@@ -345,7 +345,7 @@ def test_gui_vlm_trains_a_pretrained_model_on_the_desktop(folder, tmp_path_facto
 
 @pytest.mark.slow
 def test_light_background_normalizes_to_zero(small):
-    spec = small[0].act.args[0]
+    spec = small[0].score.args[0]
     background = np.full((1, 64, 64, 3), THEMES[0][0], np.uint8)
     assert (
         np.abs(vlm_policy.patchify(background, spec.preprocessing, spec.size)).max()

@@ -1,5 +1,6 @@
 """Tests of progress reporting, monitoring rollouts and hints for the user."""
 
+from dataclasses import replace
 from typing import Any
 from unittest import mock
 
@@ -177,7 +178,7 @@ def test_log_counts_the_episodes_of_cloning_but_not_its_time(coordinator):
     coordinator.monitoring.record_result(-2, "a", 0.0)
     coordinator.hosts.update("host0", {"wait_task": 1000.0, "steps": 5.0})
     stats.record_progress({"step": 0})
-    assert "at step 0 of cloning" in format_status(coordinator, stats)
+    assert "measured before cloning" in format_status(coordinator, stats)
     stats.restart_timing(coordinator)
     totals = {"wait_task": 1030.0, "wait_policy": 89.0, "busy": 1.0, "steps": 105.0}
     coordinator.hosts.update("host0", totals)
@@ -208,3 +209,17 @@ def test_noise_is_rarely_taken_for_a_collapse(groups):
     runs = np.random.default_rng(0).integers(2, size=(200, groups)).astype(float)
     alarms = [describe_collapse(list(enumerate(rates))) for rates in runs.tolist()]
     assert sum(map(bool, alarms)) <= 0.05 * len(runs)
+
+
+def test_cloning_logs_its_loss_and_no_success_of_the_untrained_policy(coordinator):
+    stats = RunStats(replace(coordinator.run, cloning=Cloning(updates=100)))
+    coordinator.monitoring.record_result(-2, "a", 0.0)
+    stats.record_progress({"step": -81, "imitation": {"loss": 0.5}})
+    assert (
+        format_status(coordinator, stats) == "behavior cloning: 20 of 100; loss 0.500"
+    )
+
+    coordinator.monitoring.cloning_steps = 20
+    assert format_status(coordinator, stats).endswith(
+        "success: a 0.00 (success was last measured at step 20 of cloning)"
+    )

@@ -11,9 +11,11 @@ from benchmarks.rl.support.cloning import clone_policy
 from jaxlab.errors import UserError
 from jaxlab.optimizers import AdamW
 from jaxlab.rl.config import Cloning, Envs, RLRun
-from jaxlab.rl.data_manager.scheduler import NUM_TRAINING_SEEDS
 from jaxlab.rl.data_manager.store import Store
-from jaxlab.rl.env_cluster.local_rollout import collect_demonstrations
+from jaxlab.rl.env_cluster.local_rollout import (
+    collect_demonstrations,
+    plan_demonstrations,
+)
 from jaxlab.rl.envs.pix.env import PixEnv
 from jaxlab.rl.training import behavior_cloning
 from jaxlab.rl.training.update import select_demonstrations
@@ -71,10 +73,9 @@ def test_interrupted_cloning_resumes_to_same_weights(tmp_path, monkeypatch):
     assert resumed_at == -13 + 5
 
     policy = run.policy.build(PixEnv("color").observation_space)
-    arguments = (policy, [PixEnv("color")], ("color",), 50, 0)
-    demos = list(
-        collect_demonstrations(*arguments, limit=3, max_seed=NUM_TRAINING_SEEDS)
-    )
+    specs = plan_demonstrations(run, ("color",))
+    assert (len(specs), specs[0].limit) == (50, 3)
+    demos = list(collect_demonstrations(policy, [PixEnv("color")], specs))
     start = policy.init(jax.random.key(0))
     *_, (expected, _) = clone_policy(run.cloning, policy, start, demos, run.seed)
     chex.assert_trees_all_equal(got, expected)

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from jaxlab.rl.envs.api import Crash
+from jaxlab.rl.envs.api import Crash, check_reset_options
 from jaxlab.rl.envs.base import GestureEnv
 from jaxlab.rl.envs.desktop import display
 from jaxlab.rl.envs.desktop.display import Display
@@ -79,8 +79,7 @@ class DesktopEnv(GestureEnv):
         """
         super().reset(seed=seed)
         options = options or {}
-        if unknown := set(options) - {"task", "shuffled"}:
-            raise ValueError(f"no option {sorted(unknown)[0]!r}; use task or shuffled")
+        check_reset_options(options)
         task = options.get("task", self.task)
         sample_scene(task, 0)  # rejects an unknown task before any state changes
         self.task = task
@@ -103,6 +102,7 @@ class DesktopEnv(GestureEnv):
         display dies or hangs; the episode is then lost.
         """
         gesture, clipped = self._to_gesture(action, _WIDTH, _HEIGHT)
+        self._count_step()
         if self._display is None:
             raise Crash("the environment has no screen; reset")
         self._display.act(gesture)

@@ -124,6 +124,7 @@ class OSWorldEnv(GestureEnv):
         """Applies an element of the action space or a gesture; raises like `PixEnv`."""
         height, width = self._screen_size
         gesture, clipped = self._to_gesture(action, width, height)
+        self._count_step()
         limit = self.max_steps or STEP_LIMIT
         is_last_step = self.actions >= limit
         finishes = isinstance(list_gestures(gesture)[-1], Done)

@@ -17,9 +17,10 @@ import numpy as np
 
 from jaxlab.errors import suggest_name
 from jaxlab.rl.envs.api import (
+    ARGUMENTS,
     Action,
-    Kind,
     action_space,
+    check_reset_options,
     encode_instruction,
     extract_fields,
     observation_space,
@@ -225,9 +226,7 @@ class PixEnv(gymnasium.Env[dict[str, Any], dict[str, Any]]):
         """
         super().reset(seed=seed)
         options = options or {}
-        unknown = set(options) - {"task", "shuffled"}
-        if unknown:
-            raise ValueError(f"no option {sorted(unknown)[0]!r}; use task or shuffled")
+        check_reset_options(options)
         if seed is None:
             seed = int(self.np_random.integers(2**31))
         self.shuffled = options.get("shuffled", self.shuffled)
@@ -252,8 +251,7 @@ class PixEnv(gymnasium.Env[dict[str, Any], dict[str, Any]]):
         """
         parsed, clipped = parse_action(action, len(VOCABULARY))
         reward = step_episode(self.episode, parsed)
-        uses_pointer = parsed.kind <= Kind.DRAG or parsed.kind in _SCROLLS
-        self._pointer = parsed.xy if uses_pointer else None
+        self._pointer = parsed.xy if "xy" in ARGUMENTS[parsed.kind] else None
         outcome = self.episode.outcome
         terminated = outcome in ("solved", "failed")
         truncated = outcome == "limit"
@@ -289,6 +287,3 @@ class PixEnv(gymnasium.Env[dict[str, Any], dict[str, Any]]):
             "clipped": clipped,
             "outcome": episode.outcome,
         }
-
-
-_SCROLLS = (Kind.SCROLL_UP, Kind.SCROLL_DOWN)

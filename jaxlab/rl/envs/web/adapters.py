@@ -20,7 +20,7 @@ import gymnasium
 import numpy as np
 
 from jaxlab.errors import UserError
-from jaxlab.rl.envs.api import KEYS, Action, Crash, Kind, extract_fields
+from jaxlab.rl.envs.api import Action, Crash, Kind, extract_fields
 from jaxlab.rl.envs.base import BrowserEnv, text_to_type
 from jaxlab.rl.envs.gestures import ElementAction
 from jaxlab.rl.envs.web import inputs, labels, miniwob, miniwob_tasks
@@ -71,7 +71,7 @@ class FaramaEnv(BrowserEnv):
                 action_types=list(ActionTypes),
                 scroll_amount=miniwob.SCROLL_PIXELS,
                 scroll_time=0,
-                allowed_keys=[f"<{name}>" for name in miniwob.KEY_NAMES.values()],
+                allowed_keys=[f"<{name}>" for name in miniwob.KEY_NAMES],
             )
             self._config = config
             with _as_crash():
@@ -381,13 +381,10 @@ def browsergym_action(action: Action, screen: tuple[int, int], typed: str) -> st
     if action.kind in (Kind.TYPE, Kind.TYPE_FIELD):
         return f"keyboard_type({typed!r})" if typed else "noop(0)"
     if action.kind is Kind.KEY:
-        return f"keyboard_press({miniwob.KEY_NAMES[KEYS[action.key]]!r})"
+        return f"keyboard_press({miniwob.KEY_NAMES[action.key]!r})"
     if action.kind in (Kind.SCROLL_UP, Kind.SCROLL_DOWN):
-        down = (
-            miniwob.SCROLL_PIXELS
-            if action.kind is Kind.SCROLL_DOWN
-            else -miniwob.SCROLL_PIXELS
-        )
+        sign = 1 if action.kind is Kind.SCROLL_DOWN else -1
+        down = sign * miniwob.SCROLL_PIXELS
         return f"mouse_move({coords(action.xy)})\nscroll(0, {down})"
     return "noop(200)"
 

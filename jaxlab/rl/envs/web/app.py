@@ -172,7 +172,6 @@ class WebAppEnv(PageEnv):
         self._pool = BrowserPool(self._launch)
         self._turn = contextlib.ExitStack()
         self._windows: Windows | None = None
-        self._episodes = 0
 
     def reset(
         self, *, seed: int | None = None, options: dict[str, Any] | None = None
@@ -361,14 +360,13 @@ class WebAppEnv(PageEnv):
         return problem
 
     def _open_first_page(self) -> None:
-        worn = self._episodes >= miniwob.MAX_TAB_EPISODES
+        worn = self._windows and self._windows.tab.episodes >= miniwob.MAX_TAB_EPISODES
         if self._windows is None or not self._windows.is_usable or worn:
             self._pool.shutdown()
             is_hidden = self.screenshots == "none" and not self.show_browser
             tab = self._pool.open("about:")
             self._windows = Windows(tab, self.timeout, self.by_element, is_hidden)
-            self._episodes = 0
-        self._episodes += 1
+        self._windows.tab.episodes += 1
         state = self._storage_state
         if self._problem.storage_state is not None:
             state = load_storage_state(self._problem.storage_state, self.origins)

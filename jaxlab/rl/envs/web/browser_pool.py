@@ -4,7 +4,6 @@ import atexit
 import threading
 from collections.abc import Callable
 from functools import partial
-from typing import NamedTuple
 
 from jaxlab.rl.envs.api import Crash
 from jaxlab.rl.envs.web.cdp import Browser, Tab
@@ -17,14 +16,6 @@ MAX_BROWSER_BYTES = 3 * 2**30
 """A browser is recycled when it uses more than this many bytes."""
 
 
-class Page(NamedTuple):
-    """A tab, the name of its loaded page, and the number of episodes run in it."""
-
-    tab: Tab
-    name: str = ""
-    episodes: int = 0
-
-
 class BrowserPool:
     """A reference-counted browser, which runs while any of its tabs is in use."""
 
@@ -34,7 +25,7 @@ class BrowserPool:
         self._ref_counts: dict[Browser, int] = {}
         self._closed_tabs = 0
         self._current: Browser | None = None
-        self._idle: list[Page] = []
+        self._idle: list[Tab] = []
         """Cached tabs of the current browser; they do not count as references."""
 
     def open(self, folder: str) -> Tab:
@@ -48,7 +39,7 @@ class BrowserPool:
                 old = self._current
                 self._current = None
                 while self._idle:
-                    self._idle.pop().tab.close()
+                    self._idle.pop().close()
                 if old is not None and not self._ref_counts[old]:
                     self._close_browser(old)
                 self._current = self._launch()
@@ -64,32 +55,33 @@ class BrowserPool:
                 self._release(browser)
             raise
 
-    def exchange(self, page: Page, name: str) -> Page:
-        """Trades the tab `page` for a tab in which to run the web page `name`.
+    def exchange(self, tab: Tab, task: str) -> Tab:
+        """Trades `tab` for a tab in which to run the web page of `task`.
 
         Loading a page takes ten times as long as resetting it. So if a cached tab has
-        `name` loaded, that tab is returned, and otherwise a new tab is. `page` goes
-        into the cache. `page` itself is returned if its tab is dead or of an old
-        browser, or if no cached tab has `name` and the cache is full.
+        `task` loaded, that tab is returned, and otherwise a new tab is. `tab` goes
+        into the cache. `tab` itself is returned if it is dead or of an old browser,
+        or if no cached tab has `task` and the cache is full.
         """
         with self._lock:
-            if page.tab.failure or page.tab.browser is not self._current:
-                return page
+            if tab.failure or tab.browser is not self._current:
+                return tab
             for cached in self._idle:
-                if cached.name == name:
+                if cached.task == task:
                     self._idle.remove(cached)
-                    self._idle.append(page)
+                    self._idle.append(tab)
                     return cached
             if len(self._idle) >= MAX_IDLE_TABS:
-                return page
-        new_page = Page(self.open(page.tab.folder))
+                return tab
+
+        new_tab = self.open(tab.folder)
         with self._lock:
-            if page.tab.browser is self._current:
-                self._ref_counts[page.tab.browser] -= 1
-                self._idle.append(page)
-                return new_page
-        self.close(page.tab)
-        return new_page
+            if tab.browser is self._current:
+                self._ref_counts[tab.browser] -= 1
+                self._idle.append(tab)
+                return new_tab
+        self.close(tab)
+        return new_tab
 
     def close(self, tab: Tab) -> None:
         """Closes a tab, and its browser if this was the last one."""

@@ -22,18 +22,21 @@ from typing import Any
 import numpy as np
 
 from jaxlab.errors import UserError, format_missing_extra
-from jaxlab.rl.envs.api import KEYS, Action, Crash, Kind, extract_fields, split_words
+from jaxlab.rl.envs.api import (
+    KEYS,
+    Action,
+    Crash,
+    Kind,
+    check_reset_options,
+    extract_fields,
+    split_words,
+)
 from jaxlab.rl.envs.base import TOKEN_IDS, text_to_type
 from jaxlab.rl.envs.elements import hash_problem, list_actions, resolve_text
 from jaxlab.rl.envs.gestures import ElementAction
 from jaxlab.rl.envs.vocabulary import MAX_TOKENS
 from jaxlab.rl.envs.web import cdp, labels, miniwob_tasks
-from jaxlab.rl.envs.web.browser_pool import (
-    BROWSER_POOL,
-    ELEMENT_POOLS,
-    BrowserPool,
-    Page,
-)
+from jaxlab.rl.envs.web.browser_pool import BROWSER_POOL, ELEMENT_POOLS, BrowserPool
 from jaxlab.rl.envs.web.cdp import Command, Tab
 from jaxlab.rl.envs.web.inputs import (
     make_button_event,
@@ -57,17 +60,9 @@ MAX_TAB_EPISODES = 200
 """A tab is replaced after this many episodes, to drop any state it has leaked."""
 _OFF_PAGE = (490.0, 310.0)
 _SCROLLS = (Kind.SCROLL_UP, Kind.SCROLL_DOWN)
-# The DOM name of each key.
-KEY_NAMES = {
-    "ENTER": "Enter",
-    "TAB": "Tab",
-    "ESCAPE": "Escape",
-    "BACKSPACE": "Backspace",
-    "UP": "ArrowUp",
-    "DOWN": "ArrowDown",
-    "LEFT": "ArrowLeft",
-    "RIGHT": "ArrowRight",
-}
+KEY_NAMES = ("Enter", "Tab", "Escape", "Backspace")
+KEY_NAMES += ("ArrowUp", "ArrowDown", "ArrowLeft", "ArrowRight")
+"""The DOM names of `api.KEYS`, in the same order."""
 READY_JS = (
     "document.readyState === 'complete' && typeof core === 'object' && core.cover_div"
 )
@@ -176,8 +171,6 @@ class MiniWoBEnv(PageEnv):
         self.held_out = held_out
         self._hovering = False
         self._tab: Tab | None = None
-        self._loaded_task = ""
-        self._episodes = 0
         self._utterance = ""
 
     def reset(
@@ -191,9 +184,7 @@ class MiniWoBEnv(PageEnv):
         """
         super().reset(seed=seed)
         options = options or {}
-        unknown = set(options) - {"task", "shuffled"}
-        if unknown:
-            raise ValueError(f"no option {sorted(unknown)[0]!r}; use task or shuffled")
+        check_reset_options(options)
         task = options.get("task", self.task)
         miniwob_tasks.task_page(task)
         self.task = task
@@ -280,7 +271,6 @@ class MiniWoBEnv(PageEnv):
     def _close_tab(self) -> None:
         tab = self._tab
         self._tab = None
-        self._loaded_task = ""
         if tab is not None:
             self._pool.close(tab)
 
@@ -309,20 +299,16 @@ class MiniWoBEnv(PageEnv):
             self._hovering = False
             self._tab.call(*make_clicks(_OFF_PAGE, 0), timeout=self.timeout)
         # Only cache tasks with an expert; the others may animate and use CPU when idle.
-        cache = self._loaded_task != self.task and self._is_scripted(self._loaded_task)
-        if self._tab is not None and cache:
-            page = Page(self._tab, self._loaded_task, self._episodes)
-            page = self._pool.exchange(page, self.task)
-            self._tab, self._loaded_task, self._episodes = page
-        if self._tab is not None and self._episodes >= MAX_TAB_EPISODES:
+        if (tab := self._tab) and tab.task != self.task and self._is_scripted(tab.task):
+            self._tab = self._pool.exchange(tab, self.task)
+        if self._tab is not None and self._tab.episodes >= MAX_TAB_EPISODES:
             self._close_tab()
         if self._tab is None:
-            root = miniwob_tasks.html_root().as_uri() + "/"
-            self._tab = self._pool.open(root)
-            self._episodes = 0
+            self._tab = self._pool.open(miniwob_tasks.html_root().as_uri() + "/")
+
         tab = self._tab
         try:
-            if self._loaded_task != self.task:
+            if tab.task != self.task:
                 self._load(tab)
             query_html = None
             if self.shuffled:
@@ -347,7 +333,7 @@ class MiniWoBEnv(PageEnv):
         except (ValueError, TypeError, IndexError) as error:
             tab.failure = f"{self.task}: {error}"
             raise Crash(tab.failure) from None
-        self._episodes += 1
+        tab.episodes += 1
 
     def _load(self, tab: Tab) -> None:
         url = miniwob_tasks.task_page(self.task).as_uri()
@@ -356,7 +342,7 @@ class MiniWoBEnv(PageEnv):
         if self.by_element:
             hide = HIDE_JS if self.screenshots == "none" else ""
             tab.evaluate(load_page_script() + _PREPARE_ELEMENTS_JS + hide, self.timeout)
-        self._loaded_task = self.task
+        tab.task = self.task
 
     def _capture(self, *first: Command) -> None:
         png = self._require_tab().screenshot(*first, timeout=self.timeout)
@@ -409,7 +395,8 @@ class MiniWoBEnv(PageEnv):
             if done is True:
                 self.raw_reward = min(max(float(raw), -1.0), 1.0)
         except ValueError, TypeError:  # the tab has navigated away from the task
-            self._loaded_task = ""
+            if (tab := self._tab) is not None:
+                tab.task = ""
             done = True
         return done is True
 
@@ -443,7 +430,7 @@ def to_input_events(
         delta = SCROLL_PIXELS if kind is Kind.SCROLL_DOWN else -SCROLL_PIXELS
         return [make_mouse_event("mouseWheel", at, deltaX=0, deltaY=delta)]
     if kind is Kind.KEY:
-        return make_key_presses([KEY_NAMES[KEYS[action.key]]])
+        return make_key_presses([KEY_NAMES[action.key]])
     return make_key_presses(text_to_type(action, fields))
 
 

@@ -47,6 +47,9 @@ class Tab:
         self.failure = ""
         """The reason why the tab is dead; empty while it is alive."""
         self.url = ""
+        self.task = ""
+        """The MiniWoB++ task whose page is loaded, if any."""
+        self.episodes = 0
         self.requests = RequestLog()
         self.opener: Tab | None = None
         """For a pop-up, the tab in which the first of its line was opened."""
@@ -142,17 +145,13 @@ class Tab:
         self.browser._send("Page.handleJavaScriptDialog", answer, self.session)
 
     def start_session(
-        self,
-        url: str,
-        cookies: Mapping[str, str],
-        timeout: float,
-        state: StorageState | None = None,
+        self, url: str, cookies: Mapping[str, str], timeout: float, state: StorageState
     ) -> None:
         """Opens a URL with only these cookies and this state, or raises `Crash`."""
         for popup in self.popups:
             popup.close()
         self.popups.clear()
-        self._reset_storage(state or StorageState(), timeout)
+        self._reset_storage(state, timeout)
         for name, value in cookies.items():
             cookie = {"name": name, "value": value, "url": url, "path": "/"}
             self.call(("Network.setCookie", cookie), timeout=timeout)

@@ -1,7 +1,6 @@
 """Entry points of VLM action parsing. Model output is parsed, never executed."""
 
 from collections.abc import Callable
-from dataclasses import fields, replace
 from types import ModuleType
 from typing import NamedTuple
 
@@ -20,8 +19,8 @@ from jaxlab.rl.policies.action_formats.types import (
 class ActionFormat(NamedTuple):
     """The parser, formatter and coordinate convention of one model family."""
 
-    parse: Callable[[str, CoordinateMap], Response]
-    write: Callable[[Response, CoordinateMap], str]
+    module: ModuleType
+    """Has `parse_response` and `format_response`."""
     model_size: Callable[[Size], Size]
     """Maps a screen size to the model's coordinate range."""
 
@@ -38,17 +37,13 @@ def qwen_image_size(screen: Size, multiple: int = 28) -> Size:
     return width, height
 
 
-def _make_format(module: ModuleType, size: Callable[[Size], Size]) -> ActionFormat:
-    return ActionFormat(module.parse_response, module.format_response, size)
-
-
 ACTION_FORMATS = {
-    "ui-tars": _make_format(ui_tars, lambda screen: (1000, 1000)),
-    "ui-tars-1.5": _make_format(ui_tars, qwen_image_size),
-    "openai": _make_format(openai, lambda screen: screen),
-    "anthropic": _make_format(anthropic, lambda screen: screen),
-    "qwen2.5-vl": _make_format(qwen, qwen_image_size),
-    "qwen3-vl": _make_format(qwen, lambda screen: (1000, 1000)),
+    "ui-tars": ActionFormat(ui_tars, lambda screen: (1000, 1000)),
+    "ui-tars-1.5": ActionFormat(ui_tars, qwen_image_size),
+    "openai": ActionFormat(openai, lambda screen: screen),
+    "anthropic": ActionFormat(anthropic, lambda screen: screen),
+    "qwen2.5-vl": ActionFormat(qwen, qwen_image_size),
+    "qwen3-vl": ActionFormat(qwen, lambda screen: (1000, 1000)),
 }
 """Action formats by model family; DART-GUI uses ui-tars-1.5."""
 
@@ -97,7 +92,7 @@ def parse_response(
         (Press(keys=('Control_L', 's'), times=1, seconds=0.0),)
     """
     coords = _coordinate_map(grammar, screen, model_size)
-    response = _get_format(grammar).parse(text, coords)
+    response = _get_format(grammar).module.parse_response(text, coords)
     if not response.gestures:
         raise ParseError("the response is empty")
     if any(isinstance(gesture, g.Done | g.Ask) for gesture in response.gestures[:-1]):
@@ -123,8 +118,11 @@ def format_response(
     """
     coords = _coordinate_map(grammar, screen, model_size)
     response = Response(response.gestures, response.thought.strip())
-    text = _get_format(grammar).write(response, coords)
-    rounded = tuple(_round_positions(gesture, coords) for gesture in response.gestures)
+    text = _get_format(grammar).module.format_response(response, coords)
+    rounded = tuple(
+        g.map_points(gesture, lambda at: coords.to_screen(*coords.to_model(at)))
+        for gesture in response.gestures
+    )
     try:
         parsed = parse_response(text, grammar, screen, model_size)
     except ParseError as error:
@@ -187,14 +185,3 @@ def _get_format(name: str) -> ActionFormat:
 
 def _coordinate_map(name: str, screen: Size, model_size: Size | None) -> CoordinateMap:
     return CoordinateMap(screen, model_size or _get_format(name).model_size(screen))
-
-
-def _round_positions(gesture: g.Gesture, coords: CoordinateMap) -> g.Gesture:
-
-    def round_trip(value: object) -> object:
-        if isinstance(value, g.Point):
-            return coords.to_screen(*coords.to_model(value))
-        return tuple(map(round_trip, value)) if isinstance(value, tuple) else value
-
-    values = {f.name: round_trip(getattr(gesture, f.name)) for f in fields(gesture)}
-    return replace(gesture, **values)

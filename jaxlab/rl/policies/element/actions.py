@@ -1,14 +1,10 @@
 """The element actions that a policy may choose from."""
 
-import functools
-
 from jaxlab.rl.envs.elements import DECLINE, Element, Page, list_actions, resolve_text
 from jaxlab.rl.envs.gestures import ElementAction
+from jaxlab.rl.notices import warn_once
 from jaxlab.rl.policies.element.lexicon import STOP_WORDS
 from jaxlab.rl.policies.element.matching import split_words
-from jaxlab.system import logs
-
-logger = logs.get_logger(__name__)
 
 
 def list_candidates(
@@ -60,9 +56,8 @@ def list_targets(page: Page, limit: int, decline: bool = False) -> list[ElementA
     return sorted(actions, key=rank)[:limit]
 
 
-@functools.cache
 def _warn_of_overflow(limit: int) -> None:
-    logger.warning(
+    warn_once(
         f"a page has more valid actions than envs.max_actions {limit}, so the policy "
         "can neither choose nor clone the others; increase it"
     )

@@ -15,8 +15,8 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Bool, Float, Int
 
+from jaxlab.data.tokenizer import Tokenizer
 from jaxlab.rl.envs.web.labels import CLICKED_PREFIX, LABELS_PREFIX
-from jaxlab.rl.policies.vlm.prompts import Tokenizer
 
 
 class LabelSyntax(NamedTuple):

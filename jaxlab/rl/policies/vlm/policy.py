@@ -29,7 +29,7 @@ from jaxlab._compat import cpu_compiler_options
 from jaxlab.config import LoRA, Run
 from jaxlab.core import lora as core_lora
 from jaxlab.core.param_types import merge_params
-from jaxlab.data.tokenizer import byte_tokenizer, load_tokenizer
+from jaxlab.data.tokenizer import Tokenizer, byte_tokenizer, load_tokenizer
 from jaxlab.errors import ConfigError
 from jaxlab.models import gpt, kernels, kv_cache
 from jaxlab.models.gpt_config import GPT
@@ -122,6 +122,7 @@ def build(config: VLMSizes, space: Any) -> api.Policy:
     _check_config(config, spec.model)
     _check_prompt(config, spec.model)
     if config.prompt is not None:
+        assert not isinstance(tokenizer, prompts.PieceTokenizer)  # it has a model
         template = prompts.chatml_template(tokenizer)
         screens = config.history_length
         spec = spec._replace(prompt=template, max_screens=screens, exact=True)
@@ -159,7 +160,7 @@ def build(config: VLMSizes, space: Any) -> api.Policy:
     calibrate = partial(image_adapter.calibrate_adapter, config.image_adapter)
     policy = api.Policy(
         partial(_init_params, config, spec),
-        partial(act, spec),
+        api.build_act(partial(prefill, spec), partial(decode, spec)),
         partial(score, spec),
         action,
         tokens,
@@ -313,7 +314,7 @@ def _build_encoder(spec: VLMSpec) -> Callable[[Any, np.ndarray], np.ndarray]:
     )
 
 
-_Setup = tuple[VLMSpec, prompts.ResponseCodec, prompts.Tokenizer]
+_Setup = tuple[VLMSpec, prompts.ResponseCodec, Tokenizer | prompts.PieceTokenizer]
 
 
 def _configure_random(config: VLMSizes, screen: Size, max_word_id: int) -> _Setup:
@@ -355,7 +356,7 @@ def _configure_random(config: VLMSizes, screen: Size, max_word_id: int) -> _Setu
     third = text.head_dim // 2 // 3
     sections = text.head_dim // 2 - 2 * third, third, third
     model = VisionGPT(text, vision, vocab + max_word_id, sections)
-    prompt = prompts.minimal_template(tokenizer)
+    prompt = prompts.minimal_template(eos)
     spec = VLMSpec(
         model, prep, size, prompt, vocab - 1, eos, vocab, config.max_new_tokens
     )
@@ -598,20 +599,14 @@ def score_actions(
     # The nodes fit in the prompt's padding, so nothing is lost.
     tokens_bt = prompt_batch.tokens_bt[:, : -nodes_ba.shape[1]]
     length = tokens_bt.shape[1]
-    inputs: Any = _embed_prompts(
-        spec, params, prompt_batch._replace(tokens_bt=tokens_bt)
-    )
+    inputs = _embed_prompts(spec, params, prompt_batch._replace(tokens_bt=tokens_bt))
     mask_btt = response_tree.build_attention_mask(tree, prompt_length_b, length)
     # A node has the position that it would have in a response of its own.
     index_1t1 = jnp.arange(length)[None, :, None]
     hidden_bt1 = index_1t1 + 1 - mask_btt.sum(2, keepdims=True)
     inputs["places_bte"] = inputs.get("places_bte", index_1t1) - hidden_bt1
-    x_btd: Any = gpt.GPT(spec.model.text).apply(
-        {"params": params["text"]},
-        tokens_bt,
-        features=True,
-        mask_bts=mask_btt,
-        **inputs,
+    x_btd = _run_text_model(
+        spec, params, tokens_bt, features=True, mask_bts=mask_btt, **inputs
     )
     head_dv = gpt.output_matrix(spec.model.text, params["text"])
     logp_bn = response_tree.compute_log_probs(
@@ -627,9 +622,9 @@ def _compute_logits_at(
     position_ba: Int[Array, "b a"],
 ) -> Float[Array, "b a v"]:
     """Runs a forward pass without a cache, and returns the logits at some positions."""
-    inputs: Any = _embed_prompts(spec, params, prompt_batch)
-    x_btd: Any = gpt.GPT(spec.model.text).apply(
-        {"params": params["text"]}, prompt_batch.tokens_bt, features=True, **inputs
+    inputs = _embed_prompts(spec, params, prompt_batch)
+    x_btd = _run_text_model(
+        spec, params, prompt_batch.tokens_bt, features=True, **inputs
     )
     position_ba = jnp.minimum(position_ba, x_btd.shape[1] - 1)
     x_bad = jnp.take_along_axis(x_btd, position_ba[..., None], 1)
@@ -678,19 +673,6 @@ def _score_tokens(
     return api.ScoresWithBonus(*scores, bonus)
 
 
-def act(
-    spec: VLMSpec,
-    params: Mapping[str, Any],
-    images: Images,
-    instruction: Array,
-    keys: Array,
-    temperature: ArrayLike,
-) -> api.SampledActions:
-    """Implements `Policy.act`."""
-    state = prefill(spec, params, images, instruction)
-    return decode(spec, params, state, keys, temperature)
-
-
 class PrefillState(NamedTuple):
     """All that decoding needs of a batch of prompts."""
 
@@ -727,9 +709,8 @@ def prefill(
 
         index_bt = jnp.broadcast_to(i * size + jnp.arange(size)[None], (batch, size))
         chunk = {name: take_chunk(x) for name, x in inputs.items()} | {"features": True}
-        x_btd, cache = _forward(
-            text, params["text"], carry[1], take_chunk(tokens_bt, 1), index_bt, **chunk
-        )
+        chunk |= {"positions_bt": index_bt, "cache": carry[1]}
+        x_btd, cache = _run_text_model(spec, params, take_chunk(tokens_bt, 1), **chunk)
         last_btd = jnp.where((index_bt == last_b1)[..., None], x_btd, 0)
         return carry[0] + last_btd.sum(1, keepdims=True), cache
 
@@ -800,8 +781,8 @@ def _extend(
     """Feeds a response's tokens from index `start`; returns their logits and cache."""
     index_bt = state.length_b[:, None] + start + jnp.arange(tokens_bt.shape[1])[None]
     rope = (index_bt + state.shift_b[:, None])[..., None]
-    logits_btv, cache = _forward(
-        spec.model.text, params["text"], cache, tokens_bt, index_bt, places_bte=rope
+    logits_btv, cache = _run_text_model(
+        spec, params, tokens_bt, positions_bt=index_bt, cache=cache, places_bte=rope
     )
     return _mask_logits(spec, logits_btv), cache
 
@@ -811,17 +792,12 @@ def _swap_cache(cache: kv_cache.KVCache) -> kv_cache.KVCache:
     return jax.tree.map(lambda x: x.swapaxes(0, 1), cache)
 
 
-def _forward(
-    model: GPT,
-    params: Mapping[str, Any],
-    cache: kv_cache.KVCache,
-    tokens_bt: Array,
-    positions_bt: Array,
-    **inputs: Any,
+def _run_text_model(
+    spec: VLMSpec, params: Mapping[str, Any], tokens_bt: Array, **inputs: Any
 ) -> Any:
-    """Returns the logits (or features) of some tokens, and the updated KV cache."""
-    inputs |= {"positions_bt": positions_bt, "cache": cache}
-    return gpt.GPT(model).apply({"params": params}, tokens_bt, **inputs)
+    """Returns the logits or features of some tokens, and with a KV cache its update."""
+    model = gpt.GPT(spec.model.text)
+    return model.apply({"params": params["text"]}, tokens_bt, **inputs)
 
 
 def _mask_logits(spec: VLMSpec, logits: Array) -> Array:

@@ -14,11 +14,11 @@ A screenshot that leaves the history is removed, and the response to it stays.
 import functools
 import re
 from collections.abc import Iterable, Iterator
-from typing import NamedTuple, Protocol, SupportsInt, runtime_checkable
+from typing import NamedTuple, SupportsInt
 
 import numpy as np
 
-from jaxlab.data.tokenizer import ChatText
+from jaxlab.data.tokenizer import ChatText, Tokenizer
 from jaxlab.errors import ConfigError
 from jaxlab.rl.envs import gestures as g
 from jaxlab.rl.envs.api import KEYS, PRINTABLE, Action, Kind
@@ -102,22 +102,6 @@ def _variants(gesture: g.Gesture) -> Iterator[g.Gesture]:
             yield g.Done("The task is done.")
 
 
-@runtime_checkable
-class Tokenizer(Protocol):
-    """The tokenizer interface, as implemented in `jaxlab.data.tokenizer`."""
-
-    vocab_size: int
-    eos: int
-
-    def encode(self, text: str) -> np.ndarray:
-        """Returns the token ids of a text, int32[n]."""
-        ...
-
-    def decode(self, ids: Iterable[SupportsInt]) -> str:
-        """Returns the text of token ids."""
-        ...
-
-
 class PieceTokenizer:
     """A greedy longest-match tokenizer over the given pieces; id 0 is EOS."""
 
@@ -179,10 +163,10 @@ class PromptTemplate(NamedTuple):
     """Begins the turn of a response whose screenshot has left the history."""
 
 
-def minimal_template(tokenizer: Tokenizer) -> PromptTemplate:
+def minimal_template(eos: int) -> PromptTemplate:
     """Returns the template for a randomly initialized model: only an EOS separator."""
     empty = np.zeros(0, np.int32)
-    return PromptTemplate(empty, empty, np.array([tokenizer.eos], np.int32), empty)
+    return PromptTemplate(empty, empty, np.array([eos], np.int32), empty)
 
 
 def chatml_template(
