@@ -4,16 +4,20 @@ import hashlib
 import json
 import math
 from collections.abc import Callable, Sequence
+from typing import Any
 
 import jax
 import numpy as np
 
+from jaxlab.checkpoint import chunks, layout
 from jaxlab.checkpoint.chunks import Block
 from jaxlab.checkpoint.leaves import Leaf, to_stored
 from jaxlab.checkpoint.replication import plan_writes
 from jaxlab.checkpoint.shards import build_array, local_ranges, range_shape
 from jaxlab.errors import UserError
 from jaxlab.parallel.multihost import all_gather_text
+from jaxlab.storage import AnyPath
+from jaxlab.system import allocator
 
 
 def copy_to_host(leaves: Sequence[Leaf]) -> list[Block]:
@@ -80,26 +84,44 @@ def _hash_value(x: jax.Array | np.ndarray | str) -> str:
     return hashlib.sha256(data).hexdigest()[:16]
 
 
-def count_local_bytes(x: jax.ShapeDtypeStruct) -> int:
+def read_leaves(
+    folder: AnyPath, leaves: Sequence[Leaf], item: str = layout.STATE
+) -> list[Any]:
+    """Reads these leaves of a checkpoint's item, as a `leaves.Read` does.
+
+    Raises:
+        CorruptionError: a file is not as it was written.
+        OSError: a read failed.
+    """
+    targets = {path: x for _, path, x in leaves if not isinstance(x, str)}
+    sizes = {path: _count_local_bytes(x) for path, x in targets.items()}
+    with chunks.translate_errors(reading=True):
+        strings = [leaf.path for leaf in leaves if leaf.path not in targets]
+        values: dict[str, Any] = {
+            x: chunks.read_string(folder, item, x) for x in strings
+        }
+        if targets:  # or else there is no database
+            kind = chunks.LocalReader if layout.is_local(folder) else chunks.Reader
+            reader = kind(folder, item)
+            for batch in chunks.batch_leaves(sizes, chunks.READ_BATCH_BYTES):
+                values |= _load_arrays({x: targets[x] for x in batch}, reader.fill)
+                allocator.trim_default_heap()  # or else each thread keeps its buffers
+    return [values[leaf.path] for leaf in leaves]
+
+
+def _count_local_bytes(x: jax.ShapeDtypeStruct) -> int:
     """Returns the size of this process's distinct shards."""
     return x.dtype.itemsize * sum(math.prod(range_shape(r)) for r in local_ranges(x))
 
 
-def load_arrays(
-    names: Sequence[str],
-    targets: Sequence[jax.ShapeDtypeStruct],
-    fill: Callable[[list[Block]], None],
-) -> list[jax.Array | np.ndarray]:
+def _load_arrays(
+    targets: dict[str, jax.ShapeDtypeStruct], fill: Callable[[list[Block]], None]
+) -> dict[str, jax.Array | np.ndarray]:
     """Builds arrays like `targets`; `fill` reads this process's shards into blocks."""
-    leaves = [
-        [
-            Block(name, x.shape, r, np.empty(range_shape(r), x.dtype))
-            for r in local_ranges(x)
-        ]
-        for name, x in zip(names, targets, strict=True)
-    ]
-    fill([block for blocks in leaves for block in blocks])
-    return [
-        build_array(x, {block.range: block.values for block in blocks})
-        for x, blocks in zip(targets, leaves, strict=True)
-    ]
+    shards = {}
+    blocks = []
+    for path, x in targets.items():
+        shards[path] = {r: np.empty(range_shape(r), x.dtype) for r in local_ranges(x)}
+        blocks += [Block(path, x.shape, *shard) for shard in shards[path].items()]
+    fill([block for block in blocks if block.values.size])
+    return {path: build_array(x, shards[path]) for path, x in targets.items()}

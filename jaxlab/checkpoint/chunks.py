@@ -224,19 +224,11 @@ class Reader:
         """Reads the stored values into each block's array."""
         import tensorstore as ts
 
-        blocks = [block for block in blocks if block.values.size]
         memory = ts.KvStore.open("memory://").result()
         arrays = self.open({block.leaf for block in blocks}, memory)
         keys = {key for x in blocks for key in self._list_chunks(x, arrays[x.leaf])}
         self._fetch(keys, memory)
-        copies = [
-            ts.array(block.values, copy=False, write=True).write(
-                _select(arrays[block.leaf], block.range)
-            )
-            for block in blocks
-        ]
-        for copy in copies:
-            copy.result()
+        _copy_ranges(arrays, blocks)
 
     def verify(self) -> None:
         """Reads every array, one at a time."""
@@ -246,7 +238,8 @@ class Reader:
         for path, array in self.open(set(self._headers), memory).items():
             values = np.empty(array.shape, array.dtype.numpy_dtype)
             bounds = tuple((0, n) for n in values.shape)
-            self.fill([Block(path, values.shape, bounds, values)])
+            if values.size:
+                self.fill([Block(path, values.shape, bounds, values)])
 
     def _walk(self, location: str, prefix: bytes) -> Iterator[tuple[str, Any]]:
         """Yields the keys and entries below a node of the database's B-tree."""
@@ -315,21 +308,77 @@ class Reader:
         return values
 
 
+class LocalReader:
+    """Like `Reader`, for a folder that TensorStore reads itself, with fewer copies."""
+
+    def __init__(self, folder: AnyPath, item: str) -> None:
+        import tensorstore as ts
+
+        spec: Any = {"driver": "file", "path": f"{folder / item}/"}
+        if layout.is_listed(folder / item / _ROOT):  # or else each array is a folder
+            spec = {
+                "driver": "ocdbt",
+                "base": spec,
+                "cache_pool": _CONTEXT["cache_pool"],
+            }
+        # Only the index is cached, as each chunk is read once.
+        context = ts.Context(_CONTEXT | {"cache_pool": {"total_bytes_limit": 0}})
+        self._store = ts.KvStore.open(spec, context=context).result()
+
+    def open(self, path: str) -> Any:
+        """Opens an array, for which a missing chunk is an error."""
+        import tensorstore as ts
+
+        store = self._store + posixpath.join(path, "")
+        driver = (
+            "zarr3" if store.read("zarr.json").result().state == "value" else "zarr"
+        )
+        spec = {"driver": driver, "fill_missing_data_reads": False}
+        return ts.open(spec, kvstore=store, read=True).result()
+
+    def fill(self, blocks: Sequence[Block]) -> None:
+        """Reads the stored values into each block's array."""
+        paths = {block.leaf for block in blocks}
+        arrays = dict(zip(paths, layout.map_threads(self.open, paths), strict=True))
+        _copy_ranges(arrays, blocks)
+
+
 def open_arrays(folder: AnyPath, item: str, paths: set[str]) -> dict[str, Any]:
     """Opens the arrays of a checkpoint's item, for their shapes and dtypes only."""
     import tensorstore as ts
 
     if layout.is_listed(folder / item / _ROOT):
         return Reader(folder, item).open(paths, ts.KvStore.open("memory://").result())
-    if paths and not layout.is_local(folder):
+    if not paths:
+        return {}
+    if not layout.is_local(folder):
         raise OSError("it has no OCDBT database; copy it to a local folder")
-    arrays = {}
-    for path in paths:  # without a database, each array is a folder
-        array = folder / item / path
-        driver = "zarr3" if layout.is_listed(array / "zarr.json") else "zarr"
-        kvstore = {"driver": "file", "path": f"{array}/"}
-        arrays[path] = ts.open({"driver": driver, "kvstore": kvstore}).result()
-    return arrays
+    reader = LocalReader(folder, item)
+    return {path: reader.open(path) for path in paths}
+
+
+def read_string(folder: AnyPath, item: str, path: str) -> str:
+    """Reads a leaf that is a string; orbax stores them all in one JSON file."""
+    import tensorstore as ts
+
+    memory = ts.KvStore.open("memory://").result()
+    memory[layout.STRINGS] = (folder / item / layout.STRINGS).read_bytes()
+    spec = {"driver": "json", "json_pointer": f"/{path}"}
+    value = ts.open(spec, kvstore=memory + layout.STRINGS).result()
+    return value.read().result().item()
+
+
+def _copy_ranges(arrays: Mapping[str, Any], blocks: Sequence[Block]) -> None:
+    import tensorstore as ts
+
+    copies = [
+        ts.array(block.values, copy=False, write=True).write(
+            _select(arrays[block.leaf], block.range)
+        )
+        for block in blocks
+    ]
+    for copy in copies:
+        copy.result()
 
 
 def _decode_index(name: str, data: bytes, node: str | None) -> Any:
@@ -358,17 +407,15 @@ def translate_errors(reading: bool = False) -> Iterator[None]:
     """Turns TensorStore's errors into a short `CorruptionError` or OSError."""
     try:
         yield
-    except Exception as error:
-        # They are ValueErrors with a status code; orbax wraps some in an Exception.
-        cause = error.__cause__ if type(error) is Exception else error
-        status, _, text = str(cause).partition(": ")
-        if type(cause) is not ValueError or not re.fullmatch("[A-Z_]+", status):
+    except ValueError as error:  # with a status code
+        status, _, text = str(error).partition(": ")
+        if type(error) is not ValueError or not re.fullmatch("[A-Z_]+", status):
             raise
         text = re.split(r" \[(?:source|tensorstore_spec|os_error)|\n", text)[0]
         if status == "NOT_FOUND":
             raise FileNotFoundError(f"{layout.STATE}: {text}") from error
         # The system's errors get these codes too, and prove nothing about the bytes.
-        is_from_system = "os_error_code" in str(cause)
+        is_from_system = "os_error_code" in str(error)
         if reading and status in ("DATA_LOSS", "OUT_OF_RANGE") and not is_from_system:
             if chunk := re.match(r'Error reading "(.+?)".*Digest mismatch', text):
                 text = f"chunk {chunk[1]} has a checksum mismatch (crc32c)"

@@ -93,7 +93,7 @@ def find_template(
             continue
         # A corrupt one is reported if it is restored. An earlier one has the layout.
         with contextlib.suppress(ValueError, KeyError):
-            if layout.is_listed(folder / manifest.FILENAME):
+            if layout.is_listed(folder / layout.MANIFEST):
                 manifest.verify_files(folder)
             tags = ranking.find_tags([*foreign_folders, folder])
             template = _read_template(folder, tags)

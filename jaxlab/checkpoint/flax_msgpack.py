@@ -48,7 +48,4 @@ def _load(path: AnyPath) -> dict[str, Any]:
         tree = serialization.msgpack_restore(path.read_bytes())
     except ValueError:
         raise CorruptionError(f"{path.name} is truncated or damaged") from None
-    return {
-        jax.tree_util.keystr(keys, simple=True, separator="/"): value
-        for keys, value in jax.tree.leaves_with_path(tree)
-    }
+    return {leaves.join_keys(keys): x for keys, x in jax.tree.leaves_with_path(tree)}

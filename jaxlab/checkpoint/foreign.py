@@ -12,7 +12,7 @@ import re
 from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
-from jaxlab.checkpoint import chunks, flax_msgpack, layout, leaves, orbax_io
+from jaxlab.checkpoint import arrays, chunks, flax_msgpack, layout, leaves, orbax_io
 from jaxlab.checkpoint.leaves import FlatState, Leaf
 from jaxlab.checkpoint.shards import STRING
 from jaxlab.storage import AnyPath
@@ -116,9 +116,8 @@ def open_state(
         if leaf.name not in stored and pure in stored:
             stored[leaf.name] = stored.pop(pure)
     types = {name: x.type for name, x in stored.items()}
-    return leaves.wrap_key_types(target, types), functools.partial(
-        _read, folder, stored
-    )
+    read = functools.partial(_read, folder, stored)
+    return leaves.wrap_key_types(target, types), read
 
 
 def list_leaves(folder: AnyPath) -> dict[str, dict[str, StoredLeaf]]:
@@ -143,13 +142,13 @@ def read_entries(folder: AnyPath, item: str) -> dict[tuple[str, ...], str]:
 
 def _list_item(folder: AnyPath, item: str) -> dict[str, StoredLeaf]:
     keys = {}
-    arrays = set()
+    paths = set()
     for parts, value_type in read_entries(folder, item).items():
         keys[leaves.choose_name("/".join(parts), keys)] = ".".join(parts)
         if value_type != "string":
-            arrays.add(".".join(parts))
+            paths.add(".".join(parts))
     with chunks.translate_errors():
-        opened = chunks.open_arrays(folder, item, arrays)
+        opened = chunks.open_arrays(folder, item, paths)
     types = {k: leaves.format_type(x.dtype.name, x.shape) for k, x in opened.items()}
     return {k: StoredLeaf(item, x, types.get(x, STRING)) for k, x in keys.items()}
 
@@ -164,6 +163,6 @@ def _read(
         if folder.is_file():
             read = flax_msgpack.read(folder, chosen)
         else:
-            read = orbax_io.restore(folder, chosen, item)
+            read = arrays.read_leaves(folder, chosen, item)
         values.update(zip((x.name for x in chosen), read, strict=True))
     return [values[x.name] for x in requests]

@@ -21,7 +21,6 @@ import os
 import re
 import secrets
 import stat
-import tempfile
 from collections.abc import Callable, Collection, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -84,14 +83,12 @@ def report_unreachable(folder: AnyPath) -> Iterator[None]:
         ) from error
 
 
-def map_threads(
-    function: Callable[[Any], Any], items: Iterable[Any], threads: int = THREADS
-) -> list[Any]:
+def map_threads(function: Callable[[Any], Any], items: Iterable[Any]) -> list[Any]:
     """Maps a function over items in threads; an error cancels those not yet begun."""
     items = list(items)
     if len(items) < 2:
         return list(map(function, items))
-    with ThreadPoolExecutor(threads) as pool:
+    with ThreadPoolExecutor(THREADS) as pool:
         return list(pool.map(function, items))
 
 
@@ -122,15 +119,11 @@ def _walk(folder: Path) -> Iterator[tuple[str, list[str], list[str]]]:
     return os.walk(folder, onerror=fail)
 
 
-def list_numbered(root: AnyPath) -> list[int]:
-    """Returns the steps that are names in a folder, whatever they hold, ascending."""
-    return sorted(int(x) for x in list_names(root) if re.fullmatch("0|[1-9][0-9]*", x))
-
-
 def list_committed(root: AnyPath) -> list[int]:
     """Returns the steps of the complete checkpoints, ascending; raises UserError."""
     with report_unreachable(root):
-        steps = list_numbered(root)
+        names = list_names(root)
+        steps = sorted(int(x) for x in names if re.fullmatch("0|[1-9][0-9]*", x))
         flags = map_threads(is_committed, [root / str(step) for step in steps])
     return [step for step, ok in zip(steps, flags, strict=True) if ok]
 
@@ -162,19 +155,9 @@ def staging_folder(root: AnyPath, name: str, token: str) -> AnyPath:
 
 
 def is_local(folder: AnyPath) -> TypeGuard[Path]:
-    """Returns whether orbax and TensorStore can open a folder themselves."""
+    """Returns whether TensorStore opens a folder itself, as orbax could."""
     # orbax's path library takes these three mount points for URL schemes.
     return isinstance(folder, Path) and not re.match("/(gs|s3|az)/", str(folder))
-
-
-@contextlib.contextmanager
-def local_workspace(folder: AnyPath) -> Iterator[Path]:
-    """Yields the folder if orbax can open it, and otherwise a temporary path."""
-    if is_local(folder):
-        yield folder
-        return
-    with tempfile.TemporaryDirectory(prefix="jaxlab-") as scratch:
-        yield Path(scratch, folder.name)
 
 
 def vacate(folder: AnyPath) -> None:

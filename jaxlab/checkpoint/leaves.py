@@ -18,7 +18,7 @@ from jax.core import Tracer
 from jax.extend.core.primitives import convert_element_type_p
 
 from jaxlab.checkpoint import nnx_objects
-from jaxlab.checkpoint.shards import STRING, parse_leaf_type
+from jaxlab.checkpoint.shards import STRING, parse_leaf_type, place_array
 from jaxlab.errors import UserError
 from jaxlab.system import allocator
 
@@ -163,7 +163,7 @@ def describe_key(x: Any) -> tuple[str, tuple[int, ...]] | None:
     """Returns a PRNG key's implementation and the shape of its data; else None."""
     if not _is_key(x):
         return None
-    implementation, shape = _inspect_key(_drop_sharding(x))
+    implementation, shape = _inspect_key(x.shape, x.dtype)
     return str(implementation), shape
 
 
@@ -315,16 +315,12 @@ def _plan_read(leaf: Leaf, stored_type: str) -> Any:
         return x
     sharding = _find_sharding(leaf)
     if _is_key(x):
-        _, shape = _inspect_key(_drop_sharding(x))
+        _, shape = _inspect_key(x.shape, x.dtype)
         return jax.ShapeDtypeStruct(shape, np.uint32, sharding=sharding)
     dtype, shape = parse_leaf_type(stored_type)
     if sharding is not None and dtype != x.dtype:
         sharding = None  # it is converted on the host
     return jax.ShapeDtypeStruct(shape, dtype, sharding=sharding)
-
-
-def _drop_sharding(x: Any) -> jax.ShapeDtypeStruct:
-    return jax.ShapeDtypeStruct(x.shape, x.dtype)
 
 
 def _find_sharding(leaf: Leaf) -> Any:
@@ -362,10 +358,12 @@ def _convert(leaf: Leaf, value: Any, was_weak: bool) -> Any:
     sharding = _find_sharding(leaf)
     # An operation under a mesh would move an array that is not on that mesh.
     with jax.set_mesh(getattr(sharding, "mesh", None)):
-        if isinstance(value, np.ndarray):
-            value = _to_device(value, sharding)
+        if isinstance(value, np.ndarray) and sharding is None:
+            value = jax.device_put(value)
+        elif isinstance(value, np.ndarray):
+            value = place_array(value, sharding)
         if _is_key(x):
-            implementation, _ = _inspect_key(_drop_sharding(x))
+            implementation, _ = _inspect_key(x.shape, x.dtype)
             value = jax.random.wrap_key_data(value, impl=implementation)
         elif was_weak and getattr(x, "weak_type", False):
             options = {"new_dtype": value.dtype, "weak_type": True, "sharding": None}
@@ -378,12 +376,6 @@ def _convert(leaf: Leaf, value: Any, was_weak: bool) -> Any:
 
 def _needs_x64(value: np.ndarray) -> bool:
     return jax.dtypes.canonicalize_dtype(value.dtype) != value.dtype
-
-
-def _to_device(value: np.ndarray, sharding: Any) -> jax.Array:
-    if sharding is None:
-        return jax.device_put(value)
-    return jax.make_array_from_callback(value.shape, sharding, value.__getitem__)
 
 
 def _to_python_number(number: Any, kind: type) -> Any:
@@ -410,7 +402,7 @@ def _cast(leaf: Leaf, value: np.ndarray) -> np.ndarray:
 
 
 @functools.lru_cache(maxsize=64)
-def _inspect_key(key: jax.ShapeDtypeStruct) -> tuple[Any, tuple[int, ...]]:
+def _inspect_key(shape: tuple[int, ...], dtype: Any) -> tuple[Any, tuple[int, ...]]:
     """Returns a PRNG key's implementation, and the shape of its data."""
     kinds = []  # JAX offers it only for arrays and tracers
 
@@ -418,5 +410,5 @@ def _inspect_key(key: jax.ShapeDtypeStruct) -> tuple[Any, tuple[int, ...]]:
         kinds.append(jax.random.key_impl(key))
         return jax.random.key_data(key)
 
-    shape = jax.eval_shape(unwrap, key).shape
-    return kinds[0], shape
+    data = jax.eval_shape(unwrap, jax.ShapeDtypeStruct(shape, dtype))
+    return kinds[0], data.shape

@@ -49,7 +49,6 @@ from jaxlab.checkpoint import (
     preflight,
     ranking,
     records,
-    replicas,
     retention,
     series,
     shared_variables,
@@ -273,21 +272,17 @@ def latest_description(manager: Checkpoints, step: int | None = None) -> dict[st
     """
     steps = [x for x in list_steps(manager) if step in (None, x)]
     folders = list(_locate_all(manager, steps).values())
-    return broadcast_from_process_0(lambda: _read_latest(folders, "description"))
+    return broadcast_from_process_0(lambda: read_latest(folders, "description"))
 
 
 def latest_leaves(manager: Checkpoints) -> dict[str, str]:
     """Returns the `leaf_types` of the latest readable checkpoint, or {} if none."""
     folders = list(_locate_all(manager, list_steps(manager)).values())
-    return broadcast_from_process_0(lambda: _read_latest(folders, "leaves"))
+    return broadcast_from_process_0(lambda: read_latest(folders, "leaves"))
 
 
-def read_description(root: AnyPath, steps: Sequence[int]) -> dict[str, Any]:
-    """Returns the description of the last readable of these steps; no collective."""
-    return _read_latest([root / str(step) for step in steps], "description")
-
-
-def _read_latest(folders: Sequence[AnyPath], key: str) -> dict[str, Any]:
+def read_latest(folders: Sequence[AnyPath], key: str) -> dict[str, Any]:
+    """Returns an entry of the last readable description file, or {}; no collective."""
     for folder in reversed(folders):
         with (
             layout.report_unreachable(folder.parent),
@@ -712,7 +707,7 @@ def _restore_step(
     subject = f"checkpoint {path}"
 
     def verify() -> bool:
-        if not layout.is_listed(folder / manifest.FILENAME):
+        if not layout.is_listed(folder / layout.MANIFEST):
             return False
         manifest.verify_files(folder, jax.process_index(), jax.process_count())
         return True
@@ -728,7 +723,7 @@ def _restore_step(
         try:
             return _load_own(folder, path, request, record), {}
         except FileNotFoundError:
-            # orbax reports some failed reads in this way too, so seek the proof.
+            # TensorStore reports some failed reads in this way too, so seek the proof.
             if not verified:
                 with chunks.translate_errors(reading=True):
                     chunks.Reader(folder).verify()
@@ -746,13 +741,18 @@ def _load_own(
     state, description, partial, log, donate = request
     given = matching.make_target(state)
     followed = given if partial else matching.follow_drift(given, record, log)
-    read = functools.partial(orbax_io.restore, folder)
-    target, stored, read = matching.adapt(followed, record, read, log)
+    read = functools.partial(arrays.read_leaves, folder)
+    aliases = record.get("aliases", {})
+    target, stored, read = matching.adapt(
+        followed, record["leaves"], aliases, read, log
+    )
     matching.check_target(
         record["description"], stored, description, target, partial, path
     )
     if donate:
         leaves.delete_arrays(given.flat)
+    if stored:  # orbax must be able to read the checkpoint too
+        orbax_io.read_tree_metadata(folder, layout.STATE)
     return leaves.load(target, stored, set(record.get("weak", ())), read)
 
 
@@ -769,26 +769,24 @@ def _load_items(
     given = matching.make_target(state)
     followed = given if partial else matching.follow_drift(given, record or {}, log)
     stored, read = foreign.open_state(folder, followed.flat)
-    if record is not None:
-        names = {leaf.name for leaf in followed.flat.leaves}
-        aliases = record.get("aliases", {})
-        aliases = {k: x for k, x in aliases.items() if k in names and x[0] in stored}
-        stored, read = shared_variables.add_aliases(stored, aliases, read)
-    stored = shared_variables.drop_aliases(stored, given.aliases)
-    target, stored, read = replicas.adapt(followed.flat, stored, read, log)
-    weak = set(stored)  # orbax does not record weak types, so the target decides
-    if record is not None:
-        weak = set(record.get("weak", ()))
-        matching.check_model(record["description"], description, path)
+    names = {leaf.name for leaf in followed.flat.leaves}
+    aliases = record.get("aliases", {}) if record else {}
+    aliases = {k: x for k, x in aliases.items() if k in names and x[0] in stored}
+    target, stored, read = matching.adapt(followed, stored, aliases, read, log)
+    if record is None:  # orbax records no model or weak types, so the target decides
+        record = {"description": {}, "weak": stored}
+        description = None
     remedy = _choose_remedy(state, foreign.list_items(folder))
-    matching.check_types(stored, target, partial, path, remedy)
+    matching.check_target(
+        record["description"], stored, description, target, partial, path, remedy
+    )
     for item in foreign.list_other_items(folder):
         if item not in wanted:
             log(f"checkpoint {path} also has the item {item}, which is not restored")
     values = {item: foreign.read_json_item(folder, item) for item in wanted}
     if donate:
         leaves.delete_arrays(given.flat)
-    return leaves.load(target, stored, weak, read), values
+    return leaves.load(target, stored, set(record.get("weak", ())), read), values
 
 
 def _choose_remedy(state: Any, items: Sequence[str]) -> str:
@@ -845,8 +843,9 @@ def _explain_unrestorable(manager: Checkpoints) -> CheckpointError:
 
 
 def _describe_failure(subject: str, error: Exception) -> str:
+    cause = f"{type(error).__name__}: {str(error).strip()}".partition("\n")[0]
     return (
-        f"{subject} could not be restored: {summarize_error(error)}; it is unchanged, "
+        f"{subject} could not be restored: {cause:.300}; it is unchanged, "
         "so start again, or move it away to resume from an older one"
     )
 
@@ -915,8 +914,3 @@ def check_free_space(manager: Checkpoints, state: Any) -> None:
             )
 
     broadcast_from_process_0(check)
-
-
-def summarize_error(error: BaseException | None) -> str:
-    """Returns an error's class and first line, truncated to 300 characters."""
-    return f"{type(error).__name__}: {str(error).strip().partition(chr(10))[0]}"[:300]

@@ -11,11 +11,10 @@ from collections.abc import Mapping
 from typing import Any
 
 from jaxlab.checkpoint import layout
-from jaxlab.checkpoint.layout import CorruptionError
+from jaxlab.checkpoint.layout import MANIFEST, CorruptionError
 from jaxlab.errors import CheckpointError
 from jaxlab.storage import AnyPath
 
-FILENAME = layout.MANIFEST
 VERSION = 2
 HASHED_BYTES = 2**20
 """The size up to which a file of the arrays is hashed as a whole."""
@@ -31,9 +30,9 @@ def describe_database(folder: AnyPath, name: str) -> dict[str, dict[str, Any]]:
 
     def describe(path: AnyPath) -> dict[str, Any]:
         size = path.stat().st_size
-        return (
-            describe_file(path.read_bytes()) if size <= HASHED_BYTES else {"size": size}
-        )
+        if size > HASHED_BYTES:
+            return {"size": size}
+        return describe_file(path.read_bytes())
 
     files = layout.list_files(folder / name)
     paths = {str(path.relative_to(folder)): path for path in files}
@@ -48,7 +47,7 @@ def write_manifest(folder: AnyPath, files: Mapping[str, Mapping[str, Any]]) -> N
         {"sizes": sizes} if sizes else {}
     )
     text = json.dumps(manifest, indent=1)
-    layout.write_file(folder, FILENAME, text.encode())
+    layout.write_file(folder, MANIFEST, text.encode())
 
 
 def read_digest(folder: AnyPath, *names: str) -> str | None:
@@ -58,27 +57,24 @@ def read_digest(folder: AnyPath, *names: str) -> str | None:
     result is None if the manifest lists none of them, is missing or cannot be parsed.
     """
     with contextlib.suppress(ValueError, KeyError, TypeError):
-        with layout.detect_missing(folder, FILENAME):
-            files = json.loads((folder / FILENAME).read_bytes())["files"]
+        with layout.detect_missing(folder, MANIFEST):
+            files = json.loads((folder / MANIFEST).read_bytes())["files"]
         return next((files[x]["sha256"] for x in names if x in files), None)
     return None
 
 
-def verify_files(folder: AnyPath, process: int = 0, processes: int = 1) -> bool:
-    """Verifies one process's share of the listed files; raises `CorruptionError`.
-
-    Returns whether the manifest has a hash for every file.
-    """
+def verify_files(folder: AnyPath, process: int = 0, processes: int = 1) -> None:
+    """Verifies one process's share of the listed files; raises `CorruptionError`."""
     try:
-        with layout.detect_missing(folder, FILENAME):
-            manifest = json.loads((folder / FILENAME).read_bytes())
+        with layout.detect_missing(folder, MANIFEST):
+            manifest = json.loads((folder / MANIFEST).read_bytes())
         entries = [(f["size"], x, f["sha256"]) for x, f in manifest["files"].items()]
         sizes = manifest.get("sizes", {})
         entries += [(size, name, "") for name, size in sizes.items()]
         entries.sort(reverse=True)  # by size, so that the shares are even
         is_newer = manifest.get("version", 1) > VERSION
     except ValueError, KeyError, TypeError, AttributeError:
-        raise CorruptionError(f"{FILENAME} is unreadable") from None
+        raise CorruptionError(f"{MANIFEST} is unreadable") from None
     if is_newer:
         raise CheckpointError(
             f"checkpoint {folder} has format {manifest['version']}, and this jaxlab "
@@ -100,4 +96,3 @@ def verify_files(folder: AnyPath, process: int = 0, processes: int = 1) -> bool:
             raise CorruptionError(f"{name} has a checksum mismatch (sha256)")
 
     layout.map_threads(verify, entries[process::processes])
-    return not sizes

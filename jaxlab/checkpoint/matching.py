@@ -59,11 +59,14 @@ def follow_drift(target: Target, record: dict[str, Any], log: Sink) -> Target:
 
 
 def adapt(
-    target: Target, record: dict[str, Any], read: leaves.Read, log: Sink
+    target: Target,
+    stored: dict[str, str],
+    aliases: dict[str, list[str]],
+    read: leaves.Read,
+    log: Sink,
 ) -> tuple[FlatState, dict[str, str], leaves.Read]:
     """Reconciles a target with stored aliases and replicas; see `replicas.adapt`."""
-    aliases = record.get("aliases", {})
-    stored, read = shared_variables.add_aliases(record["leaves"], aliases, read)
+    stored, read = shared_variables.add_aliases(stored, aliases, read)
     stored = shared_variables.drop_aliases(stored, target.aliases)
     return replicas.adapt(target.flat, stored, read, log)
 
@@ -75,7 +78,8 @@ def predict_rejection(initial: Target, record: dict[str, Any]) -> str | None:
         return []
 
     target = follow_drift(initial, record, log=ignore)
-    flat, stored, _ = adapt(target, record, read=ignore, log=ignore)
+    aliases = record.get("aliases", {})
+    flat, stored, _ = adapt(target, record["leaves"], aliases, read=ignore, log=ignore)
     difference = _compare_types(stored, flat, partial=False)
     if difference is None:
         return None
@@ -94,38 +98,20 @@ def check_target(
     target: FlatState,
     partial: bool,
     path: AnyPath,
+    remedy: str | None = None,
 ) -> None:
-    """Raises a UserError unless a stored state can be restored into the target."""
-    check_model(stored_description, description, path)
-    remedy = STATE_REMEDY if description is None else _RUN_REMEDY
-    check_types(stored_types, target, partial, path, remedy)
+    """Raises a UserError unless a stored state can be restored into the target.
 
-
-def check_model(
-    stored: dict[str, Any], description: dict[str, Any] | None, path: AnyPath
-) -> None:
-    """Raises a UserError if a description has another "model" than the stored one."""
+    The error names the first field in which a description has another "model" than the
+    stored one, or else the first leaf that does not fit. `remedy` replaces the usual
+    one for such a leaf.
+    """
     if description is not None:
         model = json.loads(json.dumps(description)).get("model")
-        check_compatible(stored.get("model"), model, "model", path)
-
-
-def check_types(
-    stored_types: dict[str, str],
-    target: FlatState,
-    partial: bool,
-    path: AnyPath,
-    remedy: str,
-) -> None:
-    """Raises a UserError that names the first leaf that does not fit the target."""
-    _reject(_compare_types(stored_types, target, partial), path, remedy)
-
-
-def check_compatible(
-    saved: object, expected: object, field: str, path: AnyPath
-) -> None:
-    """Raises a UserError that names the first field where two JSON values differ."""
-    _reject(_compare(saved, expected, field), path, _RUN_REMEDY)
+        difference = _compare(stored_description.get("model"), model, "model")
+        _reject(difference, path, _RUN_REMEDY)
+    usual = STATE_REMEDY if description is None else _RUN_REMEDY
+    _reject(_compare_types(stored_types, target, partial), path, remedy or usual)
 
 
 def _compare_types(

@@ -4,7 +4,6 @@ Flax is never imported here: a program that has such an object has imported it.
 """
 
 import sys
-from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -12,10 +11,9 @@ import jax
 
 def has_objects(state: Any) -> bool:
     """Returns whether a state holds any NNX object."""
-    if (nnx := sys.modules.get("flax.nnx")) is None:
+    if sys.modules.get("flax.nnx") is None:
         return False
-    is_object = _make_object_test(nnx)
-    return any(map(is_object, jax.tree.leaves(state, is_object)))
+    return any(map(_is_object, jax.tree.leaves(state, _is_object)))
 
 
 def to_pytree(state: Any) -> Any:
@@ -23,9 +21,8 @@ def to_pytree(state: Any) -> Any:
     if not has_objects(state):
         return state
     nnx = sys.modules["flax.nnx"]
-    is_object = _make_object_test(nnx)
     return jax.tree.map(
-        lambda x: nnx.state(x) if is_object(x) else x, state, is_leaf=is_object
+        lambda x: nnx.state(x) if _is_object(x) else x, state, is_leaf=_is_object
     )
 
 
@@ -36,12 +33,11 @@ def merge(target: Any, restored: Any, in_place: bool) -> Any:
     """
     if (nnx := sys.modules.get("flax.nnx")) is None:
         return restored
-    is_object = _make_object_test(nnx)
-    nodes = jax.tree.leaves_with_path(target, is_object)
-    paths = [path for path, x in nodes if is_object(x)]
+    nodes = jax.tree.leaves_with_path(target, _is_object)
+    paths = [path for path, x in nodes if _is_object(x)]
     if not paths:
         return restored
-    objects = [x for _, x in nodes if is_object(x)]
+    objects = [x for _, x in nodes if _is_object(x)]
     by_path = dict(zip(paths, objects if in_place else nnx.clone(objects), strict=True))
 
     def update(path: tuple[Any, ...], node: Any) -> Any:
@@ -56,5 +52,5 @@ def merge(target: Any, restored: Any, in_place: bool) -> Any:
     )
 
 
-def _make_object_test(nnx: Any) -> Callable[[Any], bool]:
-    return lambda x: isinstance(x, nnx.Pytree)
+def _is_object(x: object) -> bool:
+    return isinstance(x, sys.modules["flax.nnx"].Pytree)

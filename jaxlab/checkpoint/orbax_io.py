@@ -1,16 +1,15 @@
-"""Saves and restores a state with orbax, through two type handlers.
+"""Lets orbax write the metadata of a state, through a type handler.
 
-orbax is slow to import, so its subclasses are defined inside functions.
+orbax is slow to import, so its subclass is defined inside a function.
 
 orbax saves into a temporary local folder that holds only metadata, while `chunks`
-writes the arrays to their final place. It restores from a bucket in the same way.
+writes the arrays to their final place.
 
 orbax cannot run without touching `logging`; see `_mute_orbax`. So it runs only while
 the caller waits, and never in the background of the caller's program. Later saves of
 the same tree reuse its metadata.
 """
 
-import asyncio
 import contextlib
 import dataclasses
 import functools
@@ -24,13 +23,11 @@ from pathlib import Path
 from typing import Any
 
 import jax
-import numpy as np
 
-from jaxlab.checkpoint import arrays, chunks, layout
-from jaxlab.checkpoint.leaves import FlatState, Leaf, describe_key, join_keys
+from jaxlab.checkpoint import layout
+from jaxlab.checkpoint.leaves import FlatState, describe_key, join_keys
 from jaxlab.errors import UserError
-from jaxlab.storage import AnyPath, copy_file
-from jaxlab.system import allocator
+from jaxlab.storage import AnyPath
 
 _KEYS_FILE = f"{layout.STATE}/array_metadatas/process_0"
 
@@ -61,14 +58,6 @@ def outline_state(state: FlatState) -> Any:
     return state.unflatten(values, keep_static=False)
 
 
-def _report_no_bytes(values: Sequence[Any]) -> list[tuple[int, int]]:
-    """Returns each value's bytes written and read, which only orbax's log shows.
-
-    orbax's own handlers would compute them from arrays, which ours need not hold.
-    """
-    return [(0, 0)] * len(values)
-
-
 def _make_save_handler() -> Any:
     """Returns a type handler that leaves the arrays to `chunks`."""
     from orbax.checkpoint import type_handlers
@@ -82,7 +71,9 @@ def _make_save_handler() -> Any:
             return []
 
         def memory_size(self, values: Any) -> list[tuple[int, int]]:
-            return _report_no_bytes(values)
+            # The bytes written and read, which only orbax's log shows. The base class
+            # would compute them from arrays, which these values are not.
+            return [(0, 0)] * len(values)
 
     return SaveHandler()
 
@@ -192,110 +183,6 @@ def to_containers(tree: Any) -> Any:
     items = {join_keys(path): to_containers(x) for path, x in children}
     is_sequence = isinstance(children[0][0][0], jax.tree_util.SequenceKey)
     return list(items.values()) if is_sequence else items
-
-
-def _make_restore_handler(
-    stored_type: str,
-    targets: Mapping[str, Any],
-    reader: chunks.Reader | None,
-) -> Any:
-    """Returns a type handler that restores the leaves in `targets`, in batches."""
-    import orbax.checkpoint as ocp
-
-    class RestoreHandler(ocp.type_handlers.ArrayHandler):
-        def typestr(self) -> str:
-            return stored_type
-
-        def memory_size(self, values: Any) -> list[tuple[int, int]]:
-            return _report_no_bytes(values)
-
-        async def deserialize(self, infos: Any, args: Any = None) -> Any:
-            by_leaf = {info.name: info for info in infos}
-            wanted = [name for name in by_leaf if name in targets]
-            sizes = {name: arrays.count_local_bytes(targets[name]) for name in wanted}
-            restored = {}
-            for batch in chunks.batch_leaves(sizes, chunks.READ_BATCH_BYTES):
-                values = await self._read(
-                    [by_leaf[x] for x in batch], [targets[x] for x in batch]
-                )
-                restored.update(zip(batch, values, strict=True))
-                allocator.trim_default_heap()  # or else each thread keeps its buffers
-            return [restored.get(name) for name in by_leaf]
-
-        async def _read(self, infos: list[Any], leaves: list[Any]) -> Any:
-            if reader is not None:
-                return arrays.load_arrays([x.name for x in infos], leaves, reader.fill)
-            earlier = asyncio.all_tasks()
-            try:
-                return await self._read_folder(infos, leaves)
-            except Exception:
-                # orbax would close its event loop under the reads that still run.
-                while reads := asyncio.all_tasks() - earlier:
-                    await asyncio.gather(*reads, return_exceptions=True)
-                raise
-
-        async def _read_folder(self, infos: list[Any], leaves: list[Any]) -> Any:
-            on_host = [i for i, x in enumerate(leaves) if x.sharding is None]
-            on_device = [i for i, x in enumerate(leaves) if x.sharding is not None]
-            args = [
-                ocp.ArrayRestoreArgs(sharding=x.sharding, global_shape=x.shape)
-                for x in leaves
-            ]
-            restored = {}
-            for indices, read in (
-                (on_host, ocp.type_handlers.NumpyHandler().deserialize),
-                (on_device, super().deserialize),
-            ):
-                if indices:
-                    chosen = [infos[i] for i in indices]
-                    values = await read(chosen, [args[i] for i in indices])
-                    restored.update(zip(indices, values, strict=True))
-            return [restored[i] for i in range(len(leaves))]
-
-    return RestoreHandler()
-
-
-def restore(
-    folder: AnyPath, leaves: Sequence[Leaf], item: str = layout.STATE
-) -> list[Any]:
-    """Reads these leaves of a checkpoint's item, as a `leaves.Read` does.
-
-    Raises:
-        CorruptionError: a file is not as it was written.
-        OSError: a read failed.
-    """
-    from etils import epath
-
-    targets = {leaf.path: leaf.value for leaf in leaves}
-    with (
-        _mute_orbax(),
-        layout.local_workspace(folder) as local,
-        chunks.translate_errors(reading=True),
-    ):
-        import orbax.checkpoint as ocp  # in this block, since the import logs too
-
-        metadata = read_tree_metadata(folder, item)
-        reader = None
-        if local != folder:
-            layout.write_file(local / item, layout.TREE_METADATA, metadata)
-            if (strings := folder / item / layout.STRINGS).is_file():
-                copy_file(strings, local / item / layout.STRINGS)
-            if not all(isinstance(x, str) for x in targets.values()):
-                reader = chunks.Reader(folder, item)
-        kinds = {np.ndarray: "np.ndarray", jax.Array: "jax.Array", np.number: "scalar"}
-        types = ocp.type_handlers.create_type_handler_registry(
-            *(
-                (x, _make_restore_handler(name, targets, reader))
-                for x, name in kinds.items()
-            ),
-            (str, ocp.type_handlers.StringHandler()),
-        )
-        handler = ocp.PyTreeCheckpointHandler(type_handler_registry=types)
-        tree = handler.restore(epath.Path(local / item))
-    stored = {join_keys(path, "."): x for path, x in jax.tree.leaves_with_path(tree)}
-    if missing := targets.keys() - stored.keys():
-        raise FileNotFoundError(f"{item}: {min(missing)} was not found")
-    return [stored[leaf.path] for leaf in leaves]
 
 
 def read_tree_metadata(folder: AnyPath, item: str) -> bytes:

@@ -15,10 +15,10 @@ from typing import Any
 
 import jax
 import numpy as np
-from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
+from jax.sharding import AxisType, Mesh, NamedSharding
 
 from jaxlab.checkpoint.leaves import FlatState, Leaf, Read, describe_types, flatten
-from jaxlab.checkpoint.shards import parse_leaf_type, place_array
+from jaxlab.checkpoint.shards import parse_leaf_type, parse_shape, place_array
 from jaxlab.system.logs import Sink
 from jaxlab.system.replicas import box
 
@@ -77,7 +77,7 @@ def _box_target(target: FlatState, stored: Mapping[str, str]) -> FlatState:
         types |= {name: stored[name] for name in bare}
     if not types:
         return target
-    count = _parse_shape(types[min(types)])[0]
+    count = parse_shape(types[min(types)])[0]
     # Gossip's state may have more arrays than were stored, as for more neighbors.
     parts = _UNSENT, _EXPECTED_PARAMS, _STEERING
     added = {x for x in missing if any(part.search(x) for part in parts)}
@@ -107,7 +107,7 @@ def _list_stacked(target: FlatState, stored: Mapping[str, str]) -> set[str]:
     return {
         name
         for name in wanted.keys() & stored.keys()
-        if _parse_shape(stored[name]) == (count, *_parse_shape(wanted[name]))
+        if parse_shape(stored[name]) == (count, *parse_shape(wanted[name]))
     }
 
 
@@ -171,7 +171,8 @@ def _adapt_unstacked(
         values = dict(zip(names, read(widened) if widened else [], strict=True))
         for name, _, request in requests:
             if name in initial:
-                values[name] = _fill(request, initial[name])
+                filled = np.full(request.shape, initial[name], request.dtype)
+                values[name] = place_array(filled, request.sharding)
             elif name in stacked:
                 values[name] = place_array(values[name][0, ...], request.sharding)
         return [values[x.name] for x in requests]
@@ -181,7 +182,7 @@ def _adapt_unstacked(
 
 def _count_replicas(stored: Mapping[str, str]) -> int:
     """Returns the size of a stored state's replica axis, or -1 if it has none."""
-    shapes = (_parse_shape(v) for name, v in stored.items() if _MARKER.search(name))
+    shapes = (parse_shape(v) for name, v in stored.items() if _MARKER.search(name))
     return next((shape[0] for shape in shapes if shape), -1)
 
 
@@ -237,13 +238,12 @@ def _widen(request: Leaf, count: int, mesh: Mesh | None) -> Leaf:
     host.
     """
     x = request.value
-    sharding = None if mesh is None else _add_axis(mesh, x)
+    sharding = None
+    if mesh is not None:
+        kind = getattr(getattr(x, "sharding", None), "memory_kind", None)
+        sharding = NamedSharding(mesh, jax.P(AXIS, *_get_spec(x)), memory_kind=kind)
     value = jax.ShapeDtypeStruct((count, *x.shape), x.dtype, sharding=sharding)
     return request._replace(value=value)
-
-
-def _fill(request: jax.ShapeDtypeStruct, value: float) -> Any:
-    return place_array(np.full(request.shape, value, request.dtype), request.sharding)
 
 
 def _get_mesh(x: Any) -> Mesh | None:
@@ -253,20 +253,6 @@ def _get_mesh(x: Any) -> Mesh | None:
 
 def _get_spec(x: Any) -> tuple[Any, ...]:
     return tuple(getattr(getattr(x, "sharding", None), "spec", ()))
-
-
-def _add_axis(mesh: Mesh, x: Any) -> NamedSharding:
-    return _shard_like(x, mesh, (AXIS, *_get_spec(x)))
-
-
-def _shard_like(x: Any, mesh: Mesh, spec: tuple[Any, ...]) -> NamedSharding:
-    """Returns a sharding in the same kind of memory as an array."""
-    kind = getattr(getattr(x, "sharding", None), "memory_kind", None)
-    return NamedSharding(mesh, PartitionSpec(*spec), memory_kind=kind)
-
-
-def _parse_shape(leaf_type: str) -> tuple[int, ...]:
-    return tuple(map(int, re.findall(r"\d+", leaf_type.partition("[")[2])))
 
 
 def _drop_axis(leaf_type: str) -> str:

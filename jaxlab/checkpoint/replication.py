@@ -22,16 +22,11 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import jax
-import numpy as np
 from jax.experimental import multihost_utils
 from jax.sharding import Mesh
 
 from jaxlab.checkpoint.shards import Range, to_range
-from jaxlab.parallel.multihost import (
-    all_gather_text,
-    next_power_of_two,
-    on_all_processes,
-)
+from jaxlab.parallel.multihost import all_gather_text, broadcast_bytes
 
 CHUNK_BYTES = 2**26
 """Bytes of a file that are broadcast at a time."""
@@ -200,36 +195,29 @@ def _broadcast_file(path: Path, size: int, source: int, receives: bool) -> None:
     """Broadcasts a file from process `source` to the processes that receive it.
 
     Every process must finish the collective even if its disk fails, so unreadable data
-    is sent as zeros. Such a copy is dropped, as it would pass for a corrupt file.
+    is left out. Such a copy is dropped, as it would pass for a corrupt file.
     """
-    num_read = 0
+    num_written = 0
     tmp_path = path.with_suffix(".part")
-    sends = jax.process_index() == source
-    chunk_size = min(CHUNK_BYTES, next_power_of_two(size))
     with contextlib.ExitStack() as stack:
         reader = writer = None
         with contextlib.suppress(OSError):
-            if sends:
+            if jax.process_index() == source:
                 reader = stack.enter_context(open(path, "rb"))
             if receives:
                 writer = stack.enter_context(open(tmp_path, "wb"))
-        for offset in range(0, size, chunk_size):
-            block = np.zeros(chunk_size, np.uint8)
+        for _ in range(0, size, CHUNK_BYTES):
+            data = b""
             if reader is not None:
                 with contextlib.suppress(OSError):
-                    data = np.frombuffer(reader.read(chunk_size), np.uint8)
-                    block[: data.size] = data
-                    num_read += data.size
-            block = np.asarray(multihost_utils.broadcast_one_to_all(block, sends))
+                    data = reader.read(CHUNK_BYTES)
+            data = broadcast_bytes(data, source)
             if writer is not None:
-                try:
-                    writer.write(block[: size - offset].data)
-                except OSError:  # as on a full disk
-                    writer = None
-    is_complete = on_all_processes(not sends or num_read == size)
+                with contextlib.suppress(OSError):  # as on a full disk
+                    num_written += writer.write(data)
     if receives:
         with contextlib.suppress(OSError):
-            if is_complete and writer is not None:
+            if num_written == size:
                 os.replace(tmp_path, path)
             tmp_path.unlink()
 

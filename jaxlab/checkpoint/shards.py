@@ -15,11 +15,10 @@ import json
 import math
 import re
 import zlib
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import chex
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -223,10 +222,10 @@ def read_index(paths: Sequence[AnyPath]) -> SnapshotIndex:
         for shard in header.shards:
             pieces.setdefault(shard.leaf, []).append(StoredShard(path, offset, shard))
     for index, (leaf, leaf_type) in enumerate(first.leaves.items()):
-        shape = _parse_shape(leaf_type)
+        shape = parse_shape(leaf_type)
         # The data of a PRNG key or a string has a further dimension, never sharded.
         ranges = {piece.shard.range[: len(shape)] for piece in pieces.get(index, [])}
-        num_stored = sum(math.prod(b - a for a, b in bounds) for bounds in ranges)
+        num_stored = sum(math.prod(range_shape(bounds)) for bounds in ranges)
         if num_stored != math.prod(shape):
             raise cause or CorruptionError(f"shards of {leaf} are missing")
     return SnapshotIndex(
@@ -236,10 +235,11 @@ def read_index(paths: Sequence[AnyPath]) -> SnapshotIndex:
 
 def parse_leaf_type(text: str) -> tuple[np.dtype, tuple[int, ...]]:
     """Returns the dtype and shape in a numeric leaf's "dtype[shape]"."""
-    return jnp.dtype(text.partition("[")[0]), _parse_shape(text)
+    return jnp.dtype(text.partition("[")[0]), parse_shape(text)
 
 
-def _parse_shape(text: str) -> tuple[int, ...]:
+def parse_shape(text: str) -> tuple[int, ...]:
+    """Returns the shape in any leaf's type; () for a string."""
     shape = text.rstrip("]").partition("[")[2]
     return tuple(map(int, filter(None, shape.split(","))))
 
@@ -279,7 +279,7 @@ def read_shard(leaf: str, dtype: DTypeLike, piece: StoredShard) -> np.ndarray:
         raise CorruptionError(
             f"{piece.path.name}: {leaf}[{slices}] has a checksum mismatch ({kind})"
         )
-    return np.frombuffer(data, dtype).reshape([b - a for a, b in shard.range])
+    return np.frombuffer(data, dtype).reshape(range_shape(shard.range))
 
 
 def read_shard_or_replica(
@@ -297,20 +297,19 @@ def read_shard_or_replica(
     raise next((x for x in errors if isinstance(x, OSError)), errors[0])
 
 
-def load_state(
-    snapshot: SnapshotIndex, names: Iterable[str], abstract_state: chex.ArrayTree
-) -> Any:
-    """Loads a state onto devices; each process reads only its addressable shards.
+def read_leaves(
+    snapshot: SnapshotIndex, requests: Sequence[tuple[str, str, Any]]
+) -> list[Any]:
+    """Loads leaves onto devices; each process reads only its addressable shards.
 
-    `abstract_state` gives the shardings, on any mesh, and `names` its leaves' paths.
+    Each request is a `leaves.Leaf`, whose value gives the sharding, on any mesh.
     A leaf without a sharding is loaded as a NumPy array, and a string as a string.
     Raises OSError for an unreadable file, and `CorruptionError` for a bad shard.
     """
-    leaves, treedef = jax.tree.flatten(abstract_state)
     leaf_index = {name: i for i, name in enumerate(snapshot.leaves)}
 
-    def load(name_and_leaf: tuple[str, Any]) -> Any:
-        name, x = name_and_leaf
+    def load(request: tuple[str, str, Any]) -> Any:
+        name, _, x = request
         pieces = snapshot.pieces[leaf_index[name]]
         if isinstance(x, str):
             data = read_shard_or_replica(name, np.uint8, pieces, pieces[0])
@@ -319,17 +318,14 @@ def load_state(
         read = functools.cache(read)
         return {r: assemble_range(pieces, r, x.dtype, read) for r in local_ranges(x)}
 
-    def to_device(x: Any, loaded: Any) -> Any:
-        return loaded if isinstance(x, str) else build_array(x, loaded)
-
-    named = list(zip(names, leaves, strict=True))
-    arrays = []
-    for start in range(0, len(named), layout.THREADS):  # bounds the host's memory
-        batch = slice(start, start + layout.THREADS)
-        arrays += map(
-            to_device,
-            leaves[batch],
-            layout.map_threads(load, named[batch]),
-            strict=True,
-        )
-    return jax.tree.unflatten(treedef, arrays)
+    values = []
+    # The batches bound the host's memory.
+    for batch in itertools.batched(requests, layout.THREADS, strict=False):
+        try:
+            loaded = layout.map_threads(load, batch)
+        except CorruptionError as error:
+            raise (snapshot.read_error or error) from None
+        for _, _, x in batch:
+            value = loaded.pop(0)
+            values.append(value if isinstance(x, str) else build_array(x, value))
+    return values

@@ -48,7 +48,6 @@ from jaxlab.checkpoint import (
     matching,
     nnx_objects,
     records,
-    replicas,
     replication,
     shared_variables,
 )
@@ -57,9 +56,8 @@ from jaxlab.checkpoint.manager import check_step, run_on_all_processes
 from jaxlab.checkpoint.shards import (
     Header,
     Range,
-    SnapshotIndex,
-    load_state,
     read_index,
+    read_leaves,
     write_file,
 )
 from jaxlab.errors import UserError
@@ -536,13 +534,6 @@ def _read_latest(
     return None
 
 
-def _read_leaves(index: SnapshotIndex, wanted: list[leaves.Leaf]) -> list[Any]:
-    try:
-        return load_state(index, [x.name for x in wanted], [x.value for x in wanted])
-    except CorruptionError as error:
-        raise (index.read_error or error) from None
-
-
 def restore_snapshot(
     snapshots: Snapshots,
     abstract_state: Any,
@@ -576,9 +567,8 @@ def restore_snapshot(
 
     def load(key: SnapshotKey, paths: list[AnyPath]) -> Any:
         index = read_index(paths)
-        stored = shared_variables.drop_aliases(index.leaves, target.aliases)
-        read = functools.partial(_read_leaves, index)
-        flat, stored, read = replicas.adapt(target.flat, stored, read, log)
+        read = functools.partial(read_leaves, index)
+        flat, stored, read = matching.adapt(target, index.leaves, {}, read, log)
         path = snapshots.folder / f"{key.step}-*"
         matching.check_target(
             index.description, stored, description, flat, partial, path

@@ -21,7 +21,7 @@ import jax.numpy as jnp
 
 from jaxlab import config, storage
 from jaxlab.checkpoint import layout, records
-from jaxlab.checkpoint.manager import read_description
+from jaxlab.checkpoint.manager import read_latest
 from jaxlab.checkpoint.records import BEST_METRIC
 from jaxlab.config_json import to_json
 from jaxlab.core.lora import weight_name
@@ -66,7 +66,8 @@ def load_config(folder: AnyPath, code: str | Path | None = None) -> config.Run:
 def stored_description(out: str | AnyPath) -> dict[str, Any]:
     """Returns the description of a run's latest checkpoint, or {}; no collective."""
     root = to_folder(out) / "checkpoints"
-    return read_description(root, layout.list_committed(root))
+    folders = [root / str(step) for step in layout.list_committed(root)]
+    return read_latest(folders, "description")
 
 
 def find_best_step(folder: AnyPath) -> int:

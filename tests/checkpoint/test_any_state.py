@@ -216,3 +216,11 @@ def test_code_comes_from_the_target(round_trip):
 def test_no_value_is_lost_silently(round_trip, value, target, complaint):
     with pytest.raises(UserError, match=complaint):
         round_trip({"x": value}, {"x": target})
+
+
+def test_strings_and_arrays_return_under_keys_that_are_special_in_paths(tmp_path):
+    state = {"a/b": "é", "a~1": "", "c d": np.arange(3), "e/f": np.float32(2)}
+    with checkpoint.open_checkpoints(tmp_path / "100%25") as manager:
+        checkpoint.save(manager, 1, state)
+        restored, _ = checkpoint.restore(manager, state | {"a/b": "", "a~1": "x"})
+    np.testing.assert_equal(restored, state)

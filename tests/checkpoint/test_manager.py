@@ -153,7 +153,7 @@ def truncate(path):
             flip_bit,
             "description/metadata has a checksum mismatch",
         ),
-        (manifest.FILENAME, truncate, "manifest.json is unreadable"),
+        (layout.MANIFEST, truncate, "manifest.json is unreadable"),
     ],
 )
 def test_corrupt_checkpoint_is_quarantined_and_previous_restored(
@@ -165,7 +165,7 @@ def test_corrupt_checkpoint_is_quarantined_and_previous_restored(
     with pytest.raises(layout.CorruptionError) as caught:
         manifest.verify_files(folder / "2")
     assert complaint in str(caught.value)
-    assert manifest.verify_files(folder / "1")
+    manifest.verify_files(folder / "1")
     lines = []
     restored, step = reopen(folder, lines.append)
     assert step == 1
@@ -216,7 +216,7 @@ def test_read_only_leaves_folder_unchanged(tmp_path):
 @pytest.mark.slow
 def test_checkpoint_without_manifest_is_restored_with_warning(tmp_path):
     save_all(tmp_path, [1, 2])
-    (tmp_path / "2" / manifest.FILENAME).unlink()
+    (tmp_path / "2" / layout.MANIFEST).unlink()
     lines = []
     assert reopen(tmp_path, lines.append)[1] == 2
     where = tmp_path / "2"

@@ -12,7 +12,7 @@ from flax import nnx
 from flax.training.train_state import TrainState
 
 from jaxlab import checkpoint
-from jaxlab.checkpoint import orbax_io
+from jaxlab.checkpoint import arrays as stored_arrays
 from jaxlab.errors import ConfigError, UserError
 from tests.checkpoint.support.leaves import assert_same
 from tests.support import ROOT
@@ -58,13 +58,13 @@ def test_donated_state_is_freed_before_the_checkpoint_is_read(tmp_path, monkeypa
     checkpoint.resume(tmp_path, state)
     arrays = jax.tree.leaves(state)
     assert not any(x.is_deleted() for x in arrays)
-    read = orbax_io.restore
+    read = stored_arrays.read_leaves
 
     def check_and_read(*arguments):
         assert all(x.is_deleted() for x in arrays)
         return read(*arguments)
 
-    monkeypatch.setattr(orbax_io, "restore", check_and_read)
+    monkeypatch.setattr(stored_arrays, "read_leaves", check_and_read)
     assert_same(checkpoint.resume(tmp_path, state, donate=True).state, saved)
 
 
