@@ -12,7 +12,7 @@ import numpy as np
 from jaxlab.optim.keys import is_raw_key, is_typed_key
 from jaxlab.optim.loop import trees
 from jaxlab.optim.loop._compat import is_jitted, read_jit_options
-from jaxlab.optim.replicas import get_exchanged, get_field, list_outer_states
+from jaxlab.optim.replicas import get_exchanged, get_field, is_array, list_outer_states
 from jaxlab.system.logs import get_logger
 from jaxlab.system.replicas import is_boxed
 
@@ -239,9 +239,10 @@ def name_batch(
 ) -> dict[int, str]:
     """Returns the names of the batch's arrays, by their index among all arrays."""
     names = [
-        f"{argument} ({leaf.path})" if leaf.path else str(argument)
+        f"{argument}{jax.tree_util.keystr(path)}"
         for argument, value in zip(arguments, values, strict=True)
-        for leaf in trees.list_arrays(value)
+        for path, x in jax.tree.leaves_with_path(value)
+        if is_array(x)
     ]
     return {i: name for i, name in enumerate(names) if roles[i] == Role.BATCH}
 
@@ -339,7 +340,7 @@ def _assign_state_role(
         return Role.SHARED
     if len(x) != replicas:
         raise ValueError(
-            f"argument {argument}{path and f' ({path})'} has shape {x.shape}, without "
+            f"argument {argument} has shape {x.shape}{path and f' at {path}'}, without "
             f"a leading axis of {replicas} replicas: pass it through replicate_state, "
             "or replicate nothing; if it is not state, set state_args or shared_args"
         )

@@ -176,6 +176,8 @@ def _trace_and_run(step: FlatStep, layout: Layout, *arrays: Any) -> Any:
 
 def _explain_batch(error: Exception, batch: dict[int, str]) -> None:
     """Adds the remedy to an error that may come from dividing the wrong argument."""
+    if _was_raised_in(error, "jaxlab/optim/settings.py"):  # it has its own remedy
+        return
     if batch and re.search("shape|size|dimension", str(error), re.IGNORECASE):
         error.add_note(
             f"The replicas divide {', '.join(batch.values())} as the batch. If that is "

@@ -112,8 +112,22 @@ def test_a_table_in_the_batch_is_named_also_for_bare_arrays():
     w = jnp.ones(3)
     state = replicate_state((w, OUTER.init(w)), make_mesh(replica=REPLICAS))
     step = replicate(lambda w, s, batch: batch["weights"][batch["y"]])
-    with pytest.raises(ValueError, match=r"argument batch \(weights\) would be"):
+    with pytest.raises(ValueError, match=r"argument batch\['weights'\] would be"):
         step(*state, {"weights": np.ones(REPLICAS), "y": np.arange(REPLICAS)})
+
+
+def test_only_an_error_that_the_batch_may_cause_names_its_arrays():
+    def step(w, state, b):
+        updates, state = OUTER.update(b[0].mean(0) + b[1].mean(0), state, w)
+        return w + updates, state
+
+    w = jnp.ones(3)
+    x = np.ones((BATCH, 3))
+    with pytest.raises((TypeError, ValueError), match=r"divide b\[0\], b\[1\] as the"):
+        replicate_step(step, REPLICAS)(w, OUTER.init(w), (x, x[:, :2]))
+    with pytest.raises(ValueError, match="pass axis_size=4") as caught:
+        replicate_step(step, 4)(w, OUTER.init(w), (x, x))
+    assert "batch" not in "".join(getattr(caught.value, "__notes__", ()))
 
 
 @pytest.mark.slow
