@@ -75,13 +75,7 @@ import jax.numpy as jnp
 import optax
 from jax.typing import DTypeLike
 
-from jaxlab.optim import (
-    dtypes,
-    low_bit,
-    smoothing,
-    steering,
-    weight_copies,
-)
+from jaxlab.optim import dtypes, low_bit, smoothing, steering, weight_copies
 from jaxlab.optim.checks import check_shapes, is_absent
 from jaxlab.optim.compressed_step import gossip_step
 from jaxlab.optim.gossip_state import (

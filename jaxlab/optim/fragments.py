@@ -132,8 +132,4 @@ def _put(x: jax.Array, values: jax.Array, index: Any, count: int) -> jax.Array:
     values = values.astype(x.dtype)
     grouped = jax.lax.dynamic_update_index_in_dim(grouped, values, index, axis)
     padded = jax.lax.collapse(grouped, axis - 1, axis + 1)
-    return (
-        padded[tuple(slice(n) for n in x.shape)].reshape(x.shape)
-        if x.ndim
-        else padded[0]
-    )
+    return padded[tuple(map(slice, x.shape))] if x.ndim else padded[0]

@@ -143,9 +143,8 @@ def check_table(table: np.ndarray, axis_size: int) -> np.ndarray:
             f"[rows, stages, {axis_size}]"
         )
     own = np.arange(axis_size)
-    for (row, stage), partner in (
-        (index, table[index]) for index in np.ndindex(table.shape[:2])
-    ):
+    for row, stage in np.ndindex(table.shape[:2]):
+        partner = table[row, stage]
         in_range = ((partner >= 0) & (partner < axis_size)).all()
         if not in_range or (partner[partner] != own).any():
             raise ValueError(

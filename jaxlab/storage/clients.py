@@ -15,7 +15,7 @@ import tempfile
 import time
 from collections.abc import Callable
 from datetime import timedelta
-from typing import IO, Any, TypeVar
+from typing import IO, Any
 
 from jaxlab.errors import ConfigError, UserError, format_missing_extra
 from jaxlab.storage.providers import CredentialsError, open_provider
@@ -41,7 +41,6 @@ _REPEATABLE = re.compile(
 """Client errors that a repeat cures; the last follows a lost reply to a completion."""
 _TRANSCODED = re.compile(r"GCS error: (Content-Length|ETag) Header missing")
 _clients: dict[tuple, _Connection] = {}
-T = TypeVar("T")
 
 
 class StorageError(UserError):
@@ -112,7 +111,7 @@ class _Connection:
         self.provider = open_provider(scheme, bucket)
         self._cached: tuple[Any, Any] = None, None
 
-    def run(self, call: Callable[[Any], T]) -> T:
+    def run[T](self, call: Callable[[Any], T]) -> T:
         """Returns `call(client)`; repeats it after a fault, or with renewed keys."""
         from obstore.exceptions import BaseError
 
@@ -131,7 +130,7 @@ class _Connection:
             time.sleep(random.SystemRandom().uniform(0.05, 0.1) * 2**repeat)
             repeat += 1
 
-    def _call_with_renewal(self, call: Callable[[Any], T], seconds: float) -> T:
+    def _call_with_renewal[T](self, call: Callable[[Any], T], seconds: float) -> T:
         from obstore.exceptions import BaseError
 
         settings = self.provider()

@@ -2,14 +2,13 @@
 
 import contextlib
 import dataclasses
-import fnmatch
 import io
 import os
 import posixpath
 import re
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path, PurePosixPath
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from jaxlab.errors import ConfigError
 from jaxlab.storage import clients
@@ -18,7 +17,6 @@ from jaxlab.system.files import is_url, normalize_path
 _SCHEMES = {"s3": "s3", "s3a": "s3", "gs": "gs", "gcs": "gs"}
 _MIN_READ = 64 << 10
 _MAX_READ = 16 << 20
-T = TypeVar("T")
 
 
 class ObjectStat(NamedTuple):
@@ -107,7 +105,7 @@ class BucketPath:
             raise ValueError(f"{self} is not in {other}")
         return PurePosixPath(str(self).removeprefix(str(other)).lstrip("/"))
 
-    def request(self, call: Callable[[Any], T]) -> T:
+    def request[T](self, call: Callable[[Any], T]) -> T:
         """Returns `call(client)` for the bucket's obstore client, with retries."""
         return clients.request(self.scheme, self.bucket, self.key, call)
 
@@ -149,11 +147,11 @@ class BucketPath:
 
     def glob(self, pattern: str) -> Iterator[BucketPath]:
         """Yields the objects and folders that match a relative pattern, sorted."""
-        first, *rest = parts = PurePosixPath(pattern).parts
+        first, *rest = PurePosixPath(pattern).parts
         if rest and not re.search(r"[*?\[]", first):
             return (self / first).glob("/".join(rest))
         paths = self._walk() if rest or first == "**" else self.iterdir()
-        return (p for p in paths if _matches(p.relative_to(self).parts, parts))
+        return (p for p in paths if p.relative_to(self).full_match(pattern))
 
     def list_objects(self) -> list[BucketPath]:
         """Returns the objects at any depth below this key, sorted, from one listing."""
@@ -260,18 +258,6 @@ def _to_stat(meta: dict[str, Any]) -> ObjectStat:
 
 def _find_folders(keys: Iterable[str]) -> set[str]:
     return {str(folder) for key in keys for folder in PurePosixPath(key).parents[:-1]}
-
-
-def _matches(parts: Sequence[str], pattern: Sequence[str]) -> bool:
-    if not pattern:
-        return not parts
-    if pattern[0] == "**":
-        return any(_matches(parts[i:], pattern[1:]) for i in range(len(parts) + 1))
-    return (
-        bool(parts)
-        and fnmatch.fnmatchcase(parts[0], pattern[0])
-        and _matches(parts[1:], pattern[1:])
-    )
 
 
 class _RangeReader(io.RawIOBase):

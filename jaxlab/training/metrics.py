@@ -16,7 +16,6 @@ import io
 import json
 import math
 import os
-import time
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, BinaryIO, Protocol, SupportsFloat, TextIO, runtime_checkable
@@ -28,6 +27,7 @@ from jaxlab.errors import UserError
 from jaxlab.storage import AnyPath
 from jaxlab.storage.append import AppendStream
 from jaxlab.storage.event_files import open_event_file, roll_back_events
+from jaxlab.storage.summaries import encode_event, encode_summary
 
 METRICS_FILE = "metrics.jsonl"
 _NON_FINITE = {"NaN": math.nan, "Infinity": math.inf, "-Infinity": -math.inf}
@@ -53,19 +53,13 @@ class Writer:
         events: BinaryIO | AppendStream,
         resume_step: int,
     ) -> None:
-        from tensorboard.compat.proto import event_pb2
-        from tensorboard.summary.writer.record_writer import RecordWriter
-
         self._rows = rows
-        self._events = RecordWriter(events)
+        self._events = events
         self._streams = [x for x in (rows, events) if isinstance(x, AppendStream)]
         self._loggers: list[Logger] = []
         self._copies: dict[str, str] = {}
-        protos: Any = event_pb2
-        self._Event = protos.Event
-        self._event(0, file_version="brain.Event:2")
-        start = protos.SessionLog(status=protos.SessionLog.START)
-        self._event(resume_step + 1, session_log=start)
+        self._write(encode_event(0, file_version="brain.Event:2"))
+        self._write(encode_event(resume_step + 1, session_log={"status": "START"}))
 
     def scalars(self, step: int, values: Mapping[str, SupportsFloat]) -> None:
         """Writes one step's metrics as a JSONL row and as TensorBoard scalars.
@@ -80,8 +74,7 @@ class Writer:
         self._rows.write(json.dumps({"step": int(step), **exact}) + "\n")
         self._rows.flush()
         copies = {new: numbers[x] for x, new in self._copies.items() if x in numbers}
-        points = [{"tag": x, "simple_value": v} for x, v in (numbers | copies).items()]
-        self._event(step, summary={"value": points})
+        self._write(encode_summary(step, numbers | copies))
         for logger in self._loggers:
             logger.send(int(step), dict(numbers))
 
@@ -95,9 +88,7 @@ class Writer:
 
     def text(self, step: int, tag: str, text: str) -> None:
         """Writes text, which TensorBoard renders as Markdown."""
-        from tensorboard.plugins.text.summary_v2 import text_pb
-
-        self._event(step, summary=text_pb(tag, text))
+        self._write(encode_summary(step, {tag: text}))
 
     def image(self, step: int, tag: str, pixels_hwc: np.ndarray) -> None:
         """Writes an image, uint8[height, width, channels] with 3 or 4 channels."""
@@ -105,14 +96,7 @@ class Writer:
 
         png = io.BytesIO()
         Image.fromarray(pixels_hwc).save(png, "PNG")
-        height, width, channels = pixels_hwc.shape
-        image = {
-            "height": height,
-            "width": width,
-            "colorspace": channels,
-            "encoded_image_string": png.getvalue(),
-        }
-        self._event(step, summary={"value": [{"tag": tag, "image": image}]})
+        self._write(encode_summary(step, {tag: png.getvalue()}))
 
     def hparams(
         self,
@@ -133,7 +117,7 @@ class Writer:
             name: v if isinstance(v, bool | int | float | str) else json.dumps(v)
             for name, v in values.items()
         }
-        self._event(0, summary=hp.hparams_pb(values, trial_id))
+        self._write(encode_event(0, summary=hp.hparams_pb(values, trial_id)))
 
     def layout(self, categories: Mapping[str, Mapping[str, str]]) -> None:
         """Writes the Custom Scalars page's layout: {category: {title: tag regex}}."""
@@ -151,7 +135,7 @@ class Writer:
             "metadata": metadata.create_summary_metadata(),
             "tensor": make_tensor_proto(layout.SerializeToString()),
         }
-        self._event(0, summary={"value": [value]})
+        self._write(encode_event(0, summary={"value": [value]}))
 
     def flush(self) -> None:
         """Blocks until a bucket has everything logged so far; thread-safe.
@@ -173,9 +157,8 @@ class Writer:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _event(self, step: int, **content: Any) -> None:
-        event = self._Event(wall_time=time.time(), step=int(step), **content)
-        self._events.write(event.SerializeToString())
+    def _write(self, record: bytes) -> None:
+        self._events.write(record)
         self._events.flush()
 
 

@@ -13,7 +13,7 @@ import contextlib
 import itertools
 import threading
 import warnings
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import chex
@@ -80,13 +80,12 @@ def _compile_all(
         if jax.process_index() >= count:
             continue
         try:
-            for compile_one in make_compilers(
-                build_smaller_program(program.run, count, sizes[count], program.vocab),
-                batch_spec,
-            ):
-                if stopped.is_set():
-                    return
-                compile_one()
+            smaller = _build_smaller_program(program, count, sizes[count])
+            with jax.set_mesh(smaller.mesh):
+                for function, *arguments in _list_calls(smaller, batch_spec):
+                    if stopped.is_set():
+                        return
+                    function.lower(*arguments).compile()
         except ConfigError:
             continue  # the run does not fit on so few processes
         except Exception as error:  # only slows a restart, so training continues
@@ -94,37 +93,36 @@ def _compile_all(
             return
 
 
-def build_smaller_program(
-    run: config.Run, count: int, flags: Sequence[str] = (), vocab: int = 0
+def _build_smaller_program(
+    program: Program, count: int, flags: Sequence[str]
 ) -> Program:
     """Builds the program as a job of `count` processes would.
 
     Args:
-        run: the running job's config, with its model resolved.
+        program: the running job's program.
         count: the number of processes.
         flags: additional flags of the smaller job's command.
-        vocab: the tokenizer's vocabulary size; 0: that of a GPT's config.
 
     Raises:
         ConfigError: the run's mesh does not fit.
     """
+    run = program.run
     run = parse_options(type(run), flags, "", default=run) if flags else run
     devices = [d for d in jax.devices() if d.process_index < count]
     mesh = fit_mesh(run, devices)
     checks.check_batch_size(run, config.MeshShape(**mesh.shape))
-    if not vocab and isinstance(run.model, config.GPT):
-        vocab = run.model.vocab or 0
-    return build_program(run, vocab, mesh=mesh)
+    return build_program(run, program.vocab, mesh=mesh)
 
 
-def make_compilers(
+def _list_calls(
     program: Program, batch_spec: chex.ArrayTree
-) -> list[Callable[[], None]]:
-    """Returns two functions that compile a program's train step and evaluation.
+) -> Iterator[tuple[Any, ...]]:
+    """Yields the jitted train step and evaluation, each with its abstract arguments.
 
     `batch_spec` is a pytree like a batch, with (dtype, sequence length) for each array.
     """
     run = program.run
+    state = program.abstract
     sharding = batch_sharding(program.mesh)
 
     def batch(count: int) -> Any:
@@ -137,22 +135,13 @@ def make_compilers(
             is_leaf=lambda x: type(x) is tuple,
         )
 
+    yield program.step, state, batch(run.grad_accum_steps)
     held_out = batch(1)
     if isinstance(tree := held_out.segments_abt, PrefixTree):
         if not isinstance(held_out.targets_abt, PairTargets):  # see `open_held_out`
             held_out = held_out._replace(segments_abt=tree.stops)
-
-    def step() -> None:
-        with jax.set_mesh(program.mesh):
-            program.step.lower(program.abstract, batch(run.grad_accum_steps)).compile()
-
-    def evaluate() -> None:
-        state = program.abstract
+    if program.evaluate_each is None:
+        yield program.evaluate, program.weights(state), held_out
+    else:
         params = state.params if state.ema is None else state.ema
-        with jax.set_mesh(program.mesh):
-            if program.evaluate_each is None:
-                program.evaluate.lower(program.weights(state), held_out).compile()
-            else:
-                program.evaluate_each.lower(params, held_out, state.frozen).compile()
-
-    return [step, evaluate]
+        yield program.evaluate_each, params, held_out, state.frozen

@@ -18,15 +18,9 @@ from jax.sharding import Mesh
 from jaxlab import config
 from jaxlab._compat import cpu_compiler_options
 from jaxlab.core import lora
-from jaxlab.core.model import (
-    Model,
-    VariablesApply,
-    compute_dtype,
-)
+from jaxlab.core.model import Model, VariablesApply, compute_dtype
 from jaxlab.core.param_types import merge_params
-from jaxlab.core.state import (
-    State,
-)
+from jaxlab.core.state import State
 from jaxlab.core.step import Gradient, eval_step, mean_gradient, split_micro_batches
 from jaxlab.data import Batch
 from jaxlab.health.protocol import STATUS_FILE_ENV
@@ -200,11 +194,9 @@ def _build_step(
     )
     if manual:
         gradient = manual.gradient
-        is_manual = True
         options = manual.compiler_options
     else:
         gradient = _build_gradient(plan, with_counts)
-        is_manual = False
         options = step_compiler_options(parallel.overlap, mesh)
     if mesh.devices.flat[0].platform == "cpu":
         options = cpu_compiler_options(compute_dtype(run.model))
@@ -214,7 +206,7 @@ def _build_step(
     if run.ema is not None and run.recipe == 1:
         update["ema_warmup"] = False
     step = jax.jit(
-        strategy.make_step(gradient, plan.shapes, is_manual, **update),
+        strategy.make_step(gradient, plan.shapes, bool(manual), **update),
         donate_argnums=0,
         # The state keeps its shardings, so that the donated buffers can be reused and
         # the next step is not compiled again.

@@ -129,7 +129,8 @@ def _restack_arrays(
 
     def convert(function: Callable[..., Any], x: Any, sharding: Any) -> Any:
         # The deletion must wait, and so does the next weight's collective.
-        result = jax.jit(function, static_argnums=1, out_shardings=sharding)(x, axis)
+        jitted = jax.jit(function, static_argnames="axis", out_shardings=sharding)
+        result = jitted(x, axis=axis)
         jax.block_until_ready(result)
         for array in jax.tree.leaves(x):
             array.delete()
@@ -144,14 +145,12 @@ def _restack_arrays(
         return _omit_layers(weights) | {"layers": stacked}
     stacks, structure = jax.tree.flatten(weights["layers"])
     shardings = [x.sharding for x in jax.tree.leaves(target["layer_0"])]
-    parts = [convert(_unstack, *pair) for pair in zip(stacks, shardings, strict=True)]
+    parts = [
+        convert(jnp.unstack, *pair) for pair in zip(stacks, shardings, strict=True)
+    ]
     return _omit_layers(weights) | {
         key: structure.unflatten(x[i] for x in parts) for i, key in enumerate(keys)
     }
-
-
-def _unstack(x: jax.Array, axis: int) -> tuple[jax.Array, ...]:
-    return jnp.unstack(x, axis=axis)
 
 
 def _omit_layers(weights: dict[str, Any]) -> dict[str, Any]:

@@ -13,11 +13,7 @@ from jaxlab.strategies import overlap_choice
 from jaxlab.system import logs
 from jaxlab.training import elastic, resume
 from jaxlab.training.fit import search
-from jaxlab.training.fit.footprint import (
-    Footprint,
-    format_gib,
-    measure_step,
-)
+from jaxlab.training.fit.footprint import Footprint, format_gib, measure_step
 from jaxlab.training.inputs import checks
 from jaxlab.training.program import Program, assemble_program
 from jaxlab.training.state_plan import StatePlan, plan_state
