@@ -283,7 +283,7 @@ def test_logging_can_be_configured_during_a_save(tmp_path, monkeypatch):
 
 @pytest.mark.slow
 def test_resuming_in_a_new_process_leaves_logging_unconfigured(tmp_path):
-    """The restore is the first to import orbax, which logs while it is imported."""
+    """A restore must not configure logging, as orbax does while it is imported."""
     from jaxlab import checkpoint
 
     with checkpoint.open_checkpoints(tmp_path) as manager:
