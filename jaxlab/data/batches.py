@@ -392,16 +392,15 @@ def _index_epochs(
     documents: np.ndarray | None,
     pad_last: bool,
 ) -> _Epochs:
-    length, eos, overlong, _ = form
     if shuffle and flags is not None:
         epochs = _index_packs(form, tokens, flags)
     else:
         sequences = _index_sequences(form, tokens, flags, pad_last)
         epochs = _Epochs(sequences.size, lambda seed: sequences)
         if shuffle and documents is not None:
-            epochs = _index_shuffled_text(tokens, documents, length, eos, epochs.size)
+            epochs = _index_shuffled_text(form, tokens, documents, epochs.size)
     if epochs.size <= 0:
-        raise _explain_no_sequences(tokens, flags, length, overlong)
+        raise _explain_no_sequences(form, tokens, flags)
     return epochs
 
 
@@ -418,20 +417,21 @@ def _index_packs(form: _Format, tokens: TokenArray, flags: TokenArray) -> _Epoch
 
 
 def _index_shuffled_text(
-    tokens: TokenArray, documents: np.ndarray, length: int, eos: int | None, size: int
+    form: _Format, tokens: TokenArray, documents: np.ndarray, size: int
 ) -> _Epochs:
     ids = tokens[:]  # from a bucket, each document would otherwise cost a request
 
     def arrange(seed: int) -> _Sequences:
         text = ShuffledText(ids, documents, seed)
-        return _Sequences(size, partial(_gather_text, text, length, eos))
+        return _Sequences(size, partial(_gather_text, text, form))
 
     return _Epochs(size, arrange)
 
 
 def _explain_no_sequences(
-    tokens: TokenArray, flags: TokenArray | None, length: int, overlong: Overlong
+    form: _Format, tokens: TokenArray, flags: TokenArray | None
 ) -> UserError:
+    length, _, overlong, _ = form
     if flags is not None and len(tokens) > 1:
         return UserError(
             f"no conversation has a response that fits into sequence length {length}"
@@ -455,7 +455,7 @@ def _index_sequences(
         return _index_packs(form, tokens, flags).arrange(None)
     targets = len(tokens) - 1
     count = -(-targets // form.length) if pad_last else targets // form.length
-    return _Sequences(count, partial(_gather_text, tokens, form.length, form.eos))
+    return _Sequences(count, partial(_gather_text, tokens, form))
 
 
 def _gather_mixed(
@@ -481,22 +481,19 @@ def _join(parts: Sequence[Any], join: Callable[[Any], np.ndarray]) -> Any:
 
 
 def _gather_text(
-    tokens: TokenArray | ShuffledText,
-    length: int,
-    eos: int | None,
-    sequences_ab: np.ndarray,
+    tokens: TokenArray | ShuffledText, form: _Format, sequences_ab: np.ndarray
 ) -> Batch:
     """Gathers sequences of plain text, padding past the end of `tokens`."""
+    length, eos, _, _ = form
     sequences = sequences_ab.ravel()
     if isinstance(tokens, ShardedArray | ShuffledText):
         inputs, targets = _read_rows(tokens, sequences, length)
     else:
         inputs = _gather_rows(tokens[:-1], sequences, length)
         targets = _gather_rows(tokens[1:], sequences, length)
-    mask = np.ones(inputs.shape, np.float32)
     remaining = len(tokens) - 1 - sequences * length  # targets from each start on
     valid = np.arange(length) < remaining[:, None]
-    mask[~valid] = 0
+    mask = valid.astype(np.float32)
     shape_abt = (*sequences_ab.shape, length)
     segments_abt = None
     if eos is not None:

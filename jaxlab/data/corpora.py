@@ -18,8 +18,6 @@ name is its path relative to the corpus, plus a 1-based `:line` (JSON) or `:row`
 gets the next free one. Empty documents are skipped.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gzip
 import hashlib

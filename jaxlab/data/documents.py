@@ -54,20 +54,20 @@ class ReadOptions(NamedTuple):
     """Whether the JSON records of one line share their name, as in jaxlab 0.7."""
 
 
-class _MissingFieldError(UserError):
-    """A record has neither text nor a conversation."""
-
-    def __init__(self, kind: str, options: ReadOptions, available: Iterable[str]):
-        among = f"among {', '.join(available)}"[:400]
-        super().__init__(
+def _describe_mismatch(kind: str, options: ReadOptions, names: Iterable[str]) -> str:
+    """Returns the message for a record that has neither text nor a conversation."""
+    among = f"among {', '.join(names)}"[:400]
+    if options.columns:
+        return (
             f"the {kind}s do not match --data.columns {' '.join(options.columns)}"
             f" (`jaxlab data`: --columns): name messages, or prompt and response,"
             f" {among}"
-            if options.columns
-            else f'no {kind} "{options.text_field}" {among}; name the text\'s with'
-            " --data.text-field, or a conversation's with --data.columns prompt=NAME"
-            " response=NAME (`jaxlab data`: --text-field, --columns)"
         )
+    return (
+        f'no {kind} "{options.text_field}" {among}; name the text\'s with'
+        " --data.text-field, or a conversation's with --data.columns prompt=NAME"
+        " response=NAME (`jaxlab data`: --text-field, --columns)"
+    )
 
 
 def read_file(
@@ -143,9 +143,8 @@ def _read_records(
         except UserError as error:
             raise UserError(f"{file.path}, {position}: {error}") from None
         if texts is None:
-            error = _MissingFieldError(
-                "column" if names else "field", options, names or row
-            )
+            kind = "column" if names else "field"
+            error = _describe_mismatch(kind, options, names or row)
             where = file.path if names else f"{file.path}, {position}"
             raise readers.FormatError(f"{where}: {error}")
         report.rows += 1
@@ -169,11 +168,10 @@ def _convert_record(
     field = options.text_field
     try:
         text = readers.get_field(row, field)
-        has_text = True
+        has_text = not mapping
     except KeyError:
         text = None
         has_text = False
-    has_text = has_text and not mapping
     # A table of texts and conversations has empty cells for the other kind.
     if not has_text or (text in (None, "") and field == "text"):
         if _is_pair(row, mapping, notes):

@@ -3,13 +3,10 @@
 The documents are streamed, so only one has to fit in memory.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import itertools
 import os
-import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from pathlib import Path
@@ -286,21 +283,3 @@ def _batch_chunks(chunks: Iterable[_Chunk]) -> Iterator[list[_Chunk]]:
             characters = 0
     if batch:
         yield batch
-
-
-def show_progress(documents: Iterable[Document], task: str) -> Iterator[Document]:
-    """Shows a progress bar for slow passes, updated rarely if stderr is not a TTY."""
-    from tqdm import tqdm
-
-    with tqdm(
-        desc=task,
-        unit=" characters",
-        unit_scale=True,
-        delay=2,
-        leave=False,
-        mininterval=0.1 if sys.stderr.isatty() else 30,
-        maxinterval=30,
-    ) as bar:
-        for document in documents:
-            yield document
-            bar.update(len(document.text))

@@ -7,8 +7,6 @@ The result depends only on the token file, the sequence length and that choice.
 A chunk of n targets takes n positions: a conversation's last token is not an input.
 """
 
-from __future__ import annotations
-
 import functools
 from typing import Any, Literal, NamedTuple
 

@@ -36,7 +36,6 @@ MAX_EXPANSION = 50
 """The highest compression ratio of a document that is larger than a record may be;
 real text reaches about 10."""
 _CHUNK = 2**20
-_TOO_LARGE = "the record exceeds the limit of {:,} characters; split it into several"
 _SET_ENCODING = (
     "convert it, or set its encoding with --data.encoding (`jaxlab data`: --encoding),"
     " such as"
@@ -73,7 +72,10 @@ def check_depth(value: object) -> None:
 
 
 def _too_large(file: AnyPath, position: str) -> UserError:
-    return UserError(f"{file}, {position}: {_TOO_LARGE.format(MAX_RECORD_CHARACTERS)}")
+    return UserError(
+        f"{file}, {position}: the record exceeds the limit of"
+        f" {MAX_RECORD_CHARACTERS:,} characters; split it into several"
+    )
 
 
 def is_named_compressed(file: AnyPath) -> bool:
@@ -220,11 +222,8 @@ def _starts_conversation(text: str, pos: int, fields: Collection[str]) -> bool:
     decode = json.JSONDecoder().raw_decode
     with contextlib.suppress(ValueError, RecursionError):
         first = decode(text[pos + 1 :].lstrip())[0]
-        if is_message(first) and not {*first} & {*fields} & {
-            "text",
-            "content",
-            "value",
-        }:
+        text_fields = {"text", "content", "value"}.intersection(fields)
+        if is_message(first) and text_fields.isdisjoint(first):
             return True
     with contextlib.suppress(ValueError, RecursionError):
         return text[decode(text, pos)[1] :].lstrip().startswith("[")
@@ -435,6 +434,7 @@ def _read_arrow(
     import pyarrow
 
     parquet = format_suffix(file) == ".parquet"
+    open_table = _open_parquet if parquet else _open_ipc
     roots = {fold_name(x) for field in fields for x in (field, field.split(".")[0])}
 
     def read() -> Iterator[Any]:
@@ -445,10 +445,7 @@ def _read_arrow(
             with (
                 pyarrow.memory_map(str(file)) if mapped else _open_decompressed(file)
             ) as raw:
-                if parquet:
-                    names, read_batches = _open_parquet(raw, file)
-                else:
-                    names, read_batches = _open_ipc(raw)
+                names, read_batches = open_table(raw)
                 yield names
                 needed = [name for name in names if fold_name(name) in roots]
                 for batch in read_batches(needed):
@@ -524,38 +521,22 @@ def _decode_row(
     return Record(number, row, number)
 
 
-def _check_json_columns(table: Any, columns: list[str], file: AnyPath) -> None:
-    """Raises `UserError` if pyarrow takes Parquet's JSON type for text, as 20 does."""
-    json_paths = [x.path for x in table.schema if x.logical_type.type == "JSON"]
-    json_columns = {path.split(".")[0] for path in json_paths} & set(columns)
-    for field in table.schema_arrow:
-        if field.name in json_columns and "arrow.json" not in str(field.type):
-            raise UserError(
-                f'{file}: the column "{field.name}" has the type JSON, which your '
-                "pyarrow reads as plain text; run `pip install 'pyarrow>=21'`"
-            )
-
-
-def _open_parquet(
-    raw: Any, file: AnyPath
-) -> tuple[list[str], Callable[[list[str]], Iterator[Any]]]:
+def _open_parquet(raw: Any) -> tuple[list[str], Callable[[list[str]], Iterator[Any]]]:
     """Returns the column names, and a function that reads columns in batches."""
     import pyarrow.parquet
 
     table = pyarrow.parquet.ParquetFile(raw)
 
     def read_batches(columns: list[str]) -> Iterator[Any]:
-        _check_json_columns(table, columns, file)
         for index in range(table.num_row_groups):
             group = table.metadata.row_group(index)
             for chunk in map(group.column, range(group.num_columns)):
                 # A page is decompressed whole, so its size is checked beforehand.
-                limit = MAX_EXPANSION * chunk.total_compressed_size
-                if chunk.total_uncompressed_size > max(
-                    limit, 4 * MAX_RECORD_CHARACTERS
-                ):
-                    if chunk.path_in_schema.split(".")[0] in columns:
-                        raise OverflowError
+                expanded = MAX_EXPANSION * chunk.total_compressed_size
+                limit = max(expanded, 4 * MAX_RECORD_CHARACTERS)
+                is_read = chunk.path_in_schema.split(".")[0] in columns
+                if is_read and chunk.total_uncompressed_size > limit:
+                    raise OverflowError
             yield from table.iter_batches(1024, [index], columns)
 
     return table.schema_arrow.names, read_batches

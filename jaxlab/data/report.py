@@ -6,8 +6,6 @@ Readers describe a record by notes, one line each. `IN_THE_LOSS`, `AS_CONTEXT` a
 `unused column: NAME`.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import re

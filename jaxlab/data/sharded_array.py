@@ -1,7 +1,5 @@
 """A read-only array whose elements are stored in many files, local or in a bucket."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor

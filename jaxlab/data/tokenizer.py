@@ -5,8 +5,6 @@ ordinary characters, so a document cannot inject a boundary. The exception is
 chat-formatted text: a `ChatText`, or text with a chat marker such as `<|im_start|>`.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import json
@@ -339,6 +337,9 @@ class _SubwordTokenizer:
         self.fingerprint: str = hashlib.sha256(
             f"{self.eos}\n{definition}".encode()
         ).hexdigest()
+
+    def __reduce__(self) -> tuple[Any, ...]:  # for Ray's workers
+        return _SubwordTokenizer, (self._definition, self._eos, self.settings)
 
     def _find_bos(self, vocab: dict[str, int]) -> list[int]:
         """Returns the BOS ids, from the config or else from the post-processor."""

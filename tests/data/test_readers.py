@@ -416,8 +416,4 @@ def test_json_type_of_parquet_is_never_read_as_text(tmp_path):
     table = pyarrow.table({"text": column, "title": TEXTS})
     pyarrow.parquet.write_table(table, path, store_schema=False)
     assert texts(path, text_field="title") == TEXTS
-    if pyarrow.cpp_version_info.major >= 21:
-        assert texts(path) == TEXTS
-    else:
-        with pytest.raises(UserError, match="pyarrow>=21"):
-            texts(path)
+    assert texts(path) == TEXTS

@@ -50,14 +50,8 @@ _LITERAL_TOKEN = re.compile(
     r"""'(?:[^'\\]|\\.)*+'?|"(?:[^"\\]|\\.)*+"?|,\s*+dtype=[^()]*+|array\(|[\w.+-]+|\S""",
     re.DOTALL,
 )
-_FLAGS = {
-    "0": False,
-    "0.0": False,
-    "false": False,
-    "1": True,
-    "1.0": True,
-    "true": True,
-}
+_FALSE_TEXTS = ("0", "0.0", "false")
+_TRUE_TEXTS = ("1", "1.0", "true")
 
 
 class Messages(list[dict[str, Any]]):
@@ -143,11 +137,8 @@ def _has_json_content(turn: Any) -> bool:
 
 def parse_message(turn: Any) -> Any:
     """Parses a message that is stored as JSON text; returns others as they are."""
-    return (
-        parsed
-        if isinstance(turn, str) and is_message(parsed := parse_cell(turn))
-        else turn
-    )
+    parsed = parse_cell(turn)
+    return parsed if isinstance(turn, str) and is_message(parsed) else turn
 
 
 def format_value(value: object) -> str:
@@ -161,7 +152,8 @@ def format_value(value: object) -> str:
 
 def parse_flag(value: object) -> bool | None:
     """Returns the truth of 0, 1, true or false in any spelling; None for others."""
-    return None if value is None else _FLAGS.get(str(value).strip().lower())
+    text = str(value).strip().lower()
+    return text in _TRUE_TEXTS if text in _TRUE_TEXTS + _FALSE_TEXTS else None
 
 
 def normalize_messages(
@@ -396,8 +388,6 @@ def _are_parts(content: Any, strict: bool) -> bool:
 
 
 def _as_list(value: Any) -> list[Any]:
-    if value is None:
-        return []
     value = parse_cell(value)
     if is_blank(value):
         return []

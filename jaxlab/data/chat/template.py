@@ -16,6 +16,7 @@ from jaxlab.data.tokenizer import ChatText, Tokenizer, token_text
 from jaxlab.errors import UserError
 
 _LOOP_COUNTERS = frozenset({"first", "last", "index", "index0"})
+_GENERATED = "\0generated\0"
 _DICT_NAMES = frozenset(dir(dict))
 _PLAIN_FIELDS = frozenset({"role", "content"})
 
@@ -140,8 +141,8 @@ def _compile(source: str) -> Any:
 
 def _make_environment() -> Any:
     """Returns a Jinja sandbox with the helpers that `transformers` gives templates."""
-    from jinja2 import TemplateError
-    from jinja2.ext import loopcontrols
+    from jinja2 import TemplateError, nodes
+    from jinja2.ext import Extension, loopcontrols
     from jinja2.runtime import LoopContext
     from jinja2.sandbox import ImmutableSandboxedEnvironment
 
@@ -153,6 +154,20 @@ def _make_environment() -> Any:
             if type(obj) is dict and attribute in obj and attribute not in _DICT_NAMES:
                 return obj[attribute]
             return super().getattr(obj, attribute)
+
+    class Generation(Extension):
+        """The tag `{% generation %}`, which marks assistant turns."""
+
+        tags = {"generation"}
+
+        def parse(self, parser: Any) -> Any:
+            line = next(parser.stream).lineno
+            body = parser.parse_statements(("name:endgeneration",), drop_needle=True)
+            call = self.call_method("mark")
+            return nodes.CallBlock(call, [], [], body).set_lineno(line)
+
+        def mark(self, caller: Callable[[], str]) -> str:
+            return f"{_GENERATED}{caller()}{_GENERATED}"
 
     def raise_exception(message: str) -> None:
         raise TemplateError(message)
@@ -175,32 +190,9 @@ def _make_environment() -> Any:
     environment = Sandbox(
         trim_blocks=True,
         lstrip_blocks=True,
-        extensions=[loopcontrols, _generation_extension()],
+        extensions=[loopcontrols, Generation],
     )
     environment.filters["tojson"] = as_json
     environment.globals["raise_exception"] = raise_exception
     environment.globals["strftime_now"] = lambda form: datetime.now().strftime(form)
     return environment
-
-
-_GENERATED = "\0generated\0"
-
-
-def _generation_extension() -> type:
-    """Returns the extension for `{% generation %}`, which marks assistant turns."""
-    from jinja2 import nodes
-    from jinja2.ext import Extension
-
-    class Generation(Extension):
-        tags = {"generation"}
-
-        def parse(self, parser: Any) -> Any:
-            line = next(parser.stream).lineno
-            body = parser.parse_statements(("name:endgeneration",), drop_needle=True)
-            call = self.call_method("mark")
-            return nodes.CallBlock(call, [], [], body).set_lineno(line)
-
-        def mark(self, caller: Callable[[], str]) -> str:
-            return f"{_GENERATED}{caller()}{_GENERATED}"
-
-    return Generation

@@ -18,7 +18,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from jaxlab.data.chat import preformatted
-from jaxlab.data.chat.messages import Message, Messages, is_blank
+from jaxlab.data.chat.messages import Message, Messages, format_value, is_blank
 from jaxlab.data.chat.template import Conversation, Template
 from jaxlab.data.report import AS_CONTEXT, IN_THE_LOSS
 from jaxlab.data.tokenizer import ChatText, Tokenizer
@@ -260,15 +260,11 @@ def _convert(message: Message, dialect: _Dialect) -> Message:
         for call in message["tool_calls"]:
             function = dict(call["function"])
             if dialect.text_arguments:
-                function["arguments"] = _dump(function["arguments"])
+                function["arguments"] = format_value(function["arguments"])
             flat = {k: v for k, v in call.items() if k == "id"} | function
             nested = call | {"function": function}
             converted["tool_calls"].append(flat if dialect.flat_calls else nested)
     return converted
-
-
-def _dump(value: object) -> str:
-    return json.dumps(value, ensure_ascii=False, default=str)
 
 
 def _place_system(
@@ -415,11 +411,10 @@ class _Dialog:
         """Renders the conversation through a response, and finds that response."""
         is_last = index + 1 == len(self._messages)
         after = whole if is_last else self._render(index + 1)
-        if index:
+        prompt = None
+        if index:  # a template may not accept an empty conversation
             context = self._converted[:index]
             prompt = self._template.text(context, True, self._tools, **self._values)
-        else:  # a template may not accept an empty conversation
-            prompt = None
         if prompt is not None and after.startswith(prompt):
             start = len(prompt)
         else:
@@ -463,9 +458,8 @@ class _Dialog:
             # Templates trim and escape text, so only its words are compared. These may
             # occur by chance, so the rendering must also depend on the field.
             texts = _list_texts(field, value) if field in _TEXT_FIELDS else []
-            if not all(_has_words(x, region) for x in texts):
-                lost.append(field)
-            elif not self._depends_on(index, field, count, text):
+            has_words = all(_has_words(x, region) for x in texts)
+            if not (has_words and self._depends_on(index, field, count, text)):
                 lost.append(field)
         return lost
 

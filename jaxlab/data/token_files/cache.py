@@ -1,7 +1,5 @@
 """Finds a corpus's token files in the cache, and has missing ones written."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

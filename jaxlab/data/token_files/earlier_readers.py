@@ -4,8 +4,6 @@ A cache keeps its key wherever today's reader gives the same documents, so that 
 upgrade tokenizes only the corpora that are now read differently.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

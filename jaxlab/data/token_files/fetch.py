@@ -1,8 +1,7 @@
 """Downloads a bucket's small files ahead of their reader, several at a time."""
 
-from collections import deque
 from collections.abc import Iterable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 
 from jaxlab.data.documents import CorpusFile
 from jaxlab.data.readers import wrap_read_errors
@@ -21,24 +20,15 @@ def is_small_object(file: CorpusFile) -> bool:
 def fetch_ahead(files: Iterable[CorpusFile]) -> Iterator[CorpusFile]:
     """Yields the files in order; the small objects among them open from memory."""
     pool = ThreadPoolExecutor(_CONCURRENT_REQUESTS, "jaxlab-corpus")
-    pending = deque()
     try:
-        for file in files:
-            download = pool.submit(_fetch, file) if is_small_object(file) else None
-            pending.append((file, download))
-            if len(pending) > _FILES_AHEAD:
-                yield _wait(*pending.popleft())
-        while pending:
-            yield _wait(*pending.popleft())
+        yield from pool.map(_fetch, files, buffersize=_FILES_AHEAD)
     finally:
         pool.shutdown(wait=False, cancel_futures=True)
 
 
 def _fetch(file: CorpusFile) -> CorpusFile:
+    if not is_small_object(file):
+        return file
     assert isinstance(file.path, BucketPath)
     with wrap_read_errors(file.path):
         return file._replace(path=file.path.fetch())
-
-
-def _wait(file: CorpusFile, download: Future[CorpusFile] | None) -> CorpusFile:
-    return file if download is None else download.result()

@@ -5,8 +5,6 @@ mask. Format 2 is for buckets, where files cannot be appended to: a split is the
 concatenation of parts/00000.train.bin and so on, which meta.json lists.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Mapping, Sequence

@@ -8,8 +8,6 @@ Conversations are rendered, and a bucket's small files downloaded, in the first 
 only. It stores their documents for the others, in one spool for each part.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import itertools
@@ -43,7 +41,12 @@ from jaxlab.data.report import Report
 from jaxlab.data.splits import RowHash, SplitRule
 from jaxlab.data.token_files import fetch, spool
 from jaxlab.data.token_files import folder as layout
-from jaxlab.data.token_files.workers import RunTasks, Workers, open_workers
+from jaxlab.data.token_files.workers import (
+    RunTasks,
+    Workers,
+    open_progress_bar,
+    open_workers,
+)
 from jaxlab.data.tokenizer import Tokenizer, load_tokenizer
 from jaxlab.errors import UserError
 from jaxlab.system.files import absolute_path
@@ -59,27 +62,6 @@ class _AlreadyCompleteError(Exception):
     """Another process has completed the folder."""
 
 
-class _PortableTokenizer(NamedTuple):
-    """A tokenizer that is sent and stored as the files that it saves."""
-
-    value: Tokenizer
-
-    def to_files(self) -> dict[str, str]:
-        with tempfile.TemporaryDirectory() as folder:
-            self.value.save(Path(folder, "tokenizer.json"))
-            return {f.name: f.read_bytes().decode() for f in Path(folder).iterdir()}
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return _load_portable, (self.to_files(),)
-
-
-def _load_portable(files: dict[str, str]) -> _PortableTokenizer:
-    with tempfile.TemporaryDirectory() as folder:
-        for name, text in files.items():
-            Path(folder, Path(name).name).write_bytes(text.encode())
-        return _PortableTokenizer(load_tokenizer(folder))
-
-
 class _Job(NamedTuple):
     """The inputs of every task."""
 
@@ -88,7 +70,7 @@ class _Job(NamedTuple):
     columns: tuple[str, ...]
     split_by: str  # "content"; or the name of a document's "record" or JSON "line"
     parts: list[list[CorpusFile]]
-    tokenizer: _PortableTokenizer | None  # None until BPE is trained
+    tokenizer: Tokenizer | None  # None until BPE is trained
     # Known after the first pass:
     rule: SplitRule = SplitRule()
     with_flags: bool = False
@@ -129,7 +111,7 @@ def write_folder(
     """Writes the token files of a corpus's `files`, which the cache `key` describes."""
     parts = _group_files(files)
     folder = absolute_path(folder) if isinstance(folder, Path) else folder
-    given = None if isinstance(tokenizer, int) else _PortableTokenizer(tokenizer)
+    given = None if isinstance(tokenizer, int) else tokenizer
     job = _Job(folder, key, columns, split_by, parts, given)
     # Callers wait for the first, unless they share the work and lock only to commit.
     alone = workers.hosts == 1 or len(parts) == 1
@@ -240,7 +222,7 @@ def _run_passes(
         "split_by": job.split_by,
         "split_rule": _identify_rule(job),
         "left_out": left_out,
-        **encode.describe_tokenizer(tokenizer.value),
+        **encode.describe_tokenizer(tokenizer),
         "conversations": totals["conversations"],
         "special": dict(special.most_common(3)),
         "documents": documents,
@@ -252,15 +234,23 @@ def _run_passes(
     }
 
 
-def _run_bpe_pass(job: _Job, totals: Counter[str]) -> _PortableTokenizer:
+def _run_bpe_pass(job: _Job, totals: Counter[str]) -> Tokenizer:
     """Trains BPE on the whole corpus, given the counts of the first pass."""
     if totals["tokenized"]:
         raise UserError(
             f"{job.key['corpus']} holds token ids, so BPE cannot be trained on it:"
             " pass the tokenizer that wrote them with --data.tokenizer"
         )
-    train = partial(_train_bpe, totals["characters"])
-    return _load_portable(_run_once(job, "bpe", train, number=0))
+    path = job.work / "tokenizer.json"
+
+    def train(job: _Job, _: int) -> None:
+        documents = _read_labeled(job, range(len(job.parts)), "training BPE", Counter())
+        fraction = job.key["eval_fraction"]
+        vocab = job.key["tokenizer"]
+        encode.fit_bpe(documents, fraction, totals["characters"], vocab).save(path)
+
+    _run_once(job, "trained", train, number=0)
+    return load_tokenizer(path)
 
 
 def _sum_by_split(parts: Sequence[dict[str, Any]], field: str) -> dict[str, int]:
@@ -288,8 +278,8 @@ def _run_once(
 
 def _make_read_options(job: _Job) -> ReadOptions:
     render = None
-    if job.tokenizer is not None and get_chat_template(job.tokenizer.value):
-        render = Renderer(job.tokenizer.value)
+    if job.tokenizer is not None and get_chat_template(job.tokenizer):
+        render = Renderer(job.tokenizer)
     field = job.key["text_field"]
     encoding = job.key.get("encoding")
     by_line = job.split_by == "line"
@@ -325,7 +315,10 @@ def _scan_part(job: _Job, number: int) -> dict[str, Any]:
         spooled.append(index)
         return spool.write_through(output, documents)
 
-    def read(output: TextIO) -> Iterator[Document]:
+    with (
+        spool.create(job.locate(number, "spool.jsonl")) as output,
+        open_progress_bar("reading", "characters", unit_scale=True) as bar,
+    ):
         for index, file in enumerate(fetch.fetch_ahead(job.parts[number])):
             is_used = file.split not in _UNUSED_SPLITS
             sample = samples[_choose_sample(job, file)]
@@ -333,9 +326,8 @@ def _scan_part(job: _Job, number: int) -> dict[str, Any]:
                 counts[file.split or "train"] += 1
                 counts["characters"] += len(document.text)
                 counts["conversations"] += is_used and has_loss_mask(document.text)
-                counts["pairs"] += is_used and bool(
-                    getattr(document.text, "rejected", "")
-                )
+                is_pair = bool(getattr(document.text, "rejected", ""))
+                counts["pairs"] += is_used and is_pair
                 counts["tokenized"] += is_used and isinstance(document.text, TokenIds)
                 if file.split in _TRAINED_SPLITS:
                     sample.add(_hash_document(job, document))
@@ -343,11 +335,7 @@ def _scan_part(job: _Job, number: int) -> dict[str, Any]:
                     validation.extend(hash_content(document.text))
                 if len(sample) > 8 * splits.SAMPLE_ROWS:
                     sample &= splits.sample_rows(sample)
-                yield document
-
-    with spool.create(job.locate(number, "spool.jsonl")) as output:
-        for _ in encode.show_progress(read(output), "reading"):
-            pass
+                bar.update(len(document.text))
     if validation:
         storage.write_bytes(job.locate(number, "validation"), memoryview(validation))
     return {
@@ -393,10 +381,8 @@ def _identify_rule(job: _Job) -> str | None:
     return layout.hash_json(rule)[:16]
 
 
-def _read_part(
-    job: _Job, number: int
-) -> Iterator[tuple[CorpusFile, Iterator[Document]]]:
-    """Yields a part's used files after the first pass, each with its documents."""
+def _read_part(job: _Job, number: int) -> Iterator[tuple[str | None, Document]]:
+    """Yields a part's used documents after the first pass, with their files' splits."""
     options = _make_read_options(job)
     spooled = job.spooled[number]
     with contextlib.ExitStack() as stack:
@@ -404,10 +390,13 @@ def _read_part(
         if spooled:
             lines = stack.enter_context(job.locate(number, "spool.jsonl").open("rb"))
         for index, file in enumerate(job.parts[number]):
+            if file.split in _UNUSED_SPLITS:
+                continue
             if index in spooled:
-                yield file, spool.read_next_file(lines)
-            elif file.split not in _UNUSED_SPLITS:
-                yield file, read_file(file, options)
+                documents = spool.read_next_file(lines)
+            else:
+                documents = read_file(file, options)
+            yield from ((file.split, document) for document in documents)
 
 
 def _read_labeled(
@@ -417,32 +406,18 @@ def _read_labeled(
 
     A copy of a validation row is left out, and added to `counts["copies"]`.
     """
-    split: str | None = None
-
-    def read() -> Iterator[Document]:
-        nonlocal split
-        for number in numbers:
-            for file, documents in _read_part(job, number):
-                split = file.split
-                yield from documents
-
-    for document in encode.show_progress(read(), label):
-        hashes = _hash_document(job, document)
-        if split != "eval" and job.rule.is_reserved(hashes):
-            counts["copies"] += 1
-        elif split is None and job.rule.cutoff is not None:
-            is_held_out = job.rule.get_key(hashes) < job.rule.cutoff
-            yield "eval" if is_held_out else "train", document
-        else:
-            yield split, document
-
-
-def _train_bpe(characters: int, job: _Job, _: int) -> dict[str, str]:
-    documents = _read_labeled(job, range(len(job.parts)), "training BPE", Counter())
-    fraction = job.key["eval_fraction"]
-    vocab = job.key["tokenizer"]
-    tokenizer = encode.fit_bpe(documents, fraction, characters, vocab)
-    return _PortableTokenizer(tokenizer).to_files()
+    documents = (x for number in numbers for x in _read_part(job, number))
+    with open_progress_bar(label, "characters", unit_scale=True) as bar:
+        for split, document in documents:
+            hashes = _hash_document(job, document)
+            if split != "eval" and job.rule.is_reserved(hashes):
+                counts["copies"] += 1
+            elif split is None and job.rule.cutoff is not None:
+                is_held_out = job.rule.get_key(hashes) < job.rule.cutoff
+                yield "eval" if is_held_out else "train", document
+            else:
+                yield split, document
+            bar.update(len(document.text))
 
 
 def _encode_part(job: _Job, number: int) -> dict[str, Any]:
@@ -456,7 +431,7 @@ def _encode_part(job: _Job, number: int) -> dict[str, Any]:
             Path(temporary),
             documents,
             job.key["eval_fraction"],
-            job.tokenizer.value,
+            job.tokenizer,
             job.with_flags,
         )
         for file in sorted(Path(temporary).iterdir()):
@@ -474,21 +449,19 @@ def _commit(job: _Job, meta: dict[str, Any]) -> None:
     if is_complete(job.folder):
         return
     if not isinstance(job.folder, Path):
-        for name, text in job.tokenizer.to_files().items():
-            storage.write_text(job.folder / name, text)
+        job.tokenizer.save(job.folder / "tokenizer.json")
         _write_meta(job.folder, meta | {"format": layout.IN_PARTS})
         return
-    work = Path(str(job.work))
-    parts = meta.pop("parts")
-    temporary = Path(tempfile.mkdtemp(dir=work))
+    del meta["parts"]
+    temporary = Path(tempfile.mkdtemp(dir=str(job.work)))
     try:
-        job.tokenizer.value.save(temporary / "tokenizer.json")
-        kinds = {"bin": "sha256"} | (
-            {"flags": "flags_sha256"} if job.with_flags else {}
-        )
+        job.tokenizer.save(temporary / "tokenizer.json")
+        kinds = {"bin": "sha256"}
+        if job.with_flags:
+            kinds["flags"] = "flags_sha256"
         for suffix, checksums in kinds.items():
             meta[checksums] = {
-                split: _concatenate(work, len(parts), temporary / f"{split}.{suffix}")
+                split: _concatenate(job, temporary / f"{split}.{suffix}")
                 for split in layout.SPLITS
             }
         _write_meta(temporary, meta)
@@ -498,14 +471,12 @@ def _commit(job: _Job, meta: dict[str, Any]) -> None:
         shutil.rmtree(temporary, ignore_errors=True)
 
 
-def _concatenate(work: Path, count: int, target: Path) -> str:
+def _concatenate(job: _Job, target: Path) -> str:
     """Writes the parts of `target` end to end, and returns the SHA-256."""
     digest = hashlib.sha256()
     with target.open("wb") as output:
-        for number in range(count):
-            with open(
-                work / layout.format_part_name(number, target.name), "rb"
-            ) as part:
+        for number in range(len(job.parts)):
+            with job.locate(number, target.name).open("rb") as part:
                 while block := part.read(2**20):
                     digest.update(block)
                     output.write(block)

@@ -1,7 +1,5 @@
 """Loads any corpus as tokens: text, a folder of token files, shards, or a mixture."""
 
-from __future__ import annotations
-
 import functools
 import json
 from collections.abc import Callable, Sequence

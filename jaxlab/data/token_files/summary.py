@@ -1,7 +1,5 @@
 """Describes a tokenized corpus: its start, its loss mask, and what is not used."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

@@ -63,7 +63,7 @@ def _run_on_host(workers: Workers, task: Task, count: int, label: str) -> list[A
     own = range(workers.host, count, workers.hosts)
     others = [number for number in range(count) if number not in own]
     random.Random(workers.host).shuffle(others)  # so that helpers rarely collide
-    results = {n: task(n) for n in _show_progress([*own, *others], count, label)}
+    results = {n: task(n) for n in _show_progress([*own, *others], label)}
     return [results[number] for number in range(count)]
 
 
@@ -73,7 +73,7 @@ def _run_on_ray(ray: Any, task: Task, count: int, label: str) -> list[Any]:
     futures = [remote.remote(shared, number) for number in range(count)]
     # After a failure the others are not cancelled: Ray may abort if one is just ending.
     try:
-        return [ray.get(future) for future in _show_progress(futures, count, label)]
+        return [ray.get(future) for future in _show_progress(futures, label)]
     except ray.exceptions.RayTaskError as error:
         raise error.cause from error
     except ray.exceptions.RayError as error:
@@ -87,16 +87,20 @@ def _call(task: Task, number: int) -> Any:
     return task(number)
 
 
-def _show_progress(tasks: Iterable[Any], count: int, label: str) -> Iterable[Any]:
+def open_progress_bar(label: str, unit: str, **options: Any) -> Any:
+    """Returns a `tqdm` for slow passes, updated rarely if stderr is not a TTY."""
     from tqdm import tqdm
 
     return tqdm(
-        tasks,
         desc=label,
-        total=count,
-        unit=" parts",
+        unit=f" {unit}",
         delay=2,
         leave=False,
-        disable=count == 1,
         mininterval=0.1 if sys.stderr.isatty() else 30,
+        maxinterval=30,
+        **options,
     )
+
+
+def _show_progress(tasks: list[Any], label: str) -> Iterable[Any]:
+    return open_progress_bar(label, "parts", iterable=tasks, disable=len(tasks) == 1)
