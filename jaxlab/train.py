@@ -186,7 +186,7 @@ def _evaluates_base(run: config.Run) -> bool:
 
 def _evaluate_base(loop: Loop, run: config.Run, state: State) -> None:
     with record_pending(run.out, 0):
-        result = loop.evaluate_base(state)
+        result = loop.evaluate(state, with_sample=False)
         if loop.schedule.curve_batches:
             loop.extend_curve(0, state)
     if result.scores:

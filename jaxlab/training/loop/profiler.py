@@ -5,7 +5,6 @@ import socket
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 import jax
 from tqdm import tqdm
@@ -15,7 +14,6 @@ from jaxlab.system import logs
 
 logger = logs.get_logger(__name__)
 
-T = TypeVar("T")
 WARMUP_STEPS = 4
 TRACED_STEPS = 4
 
@@ -40,7 +38,7 @@ class StepProfiler:
         self._traced: list[int] = []
         self._local: Path | None = None
 
-    def run_step(self, step: int, step_fn: Callable[[], T]) -> T:
+    def run_step[T](self, step: int, step_fn: Callable[[], T]) -> T:
         """Calls `step_fn`, and traces it as step number `step` if that is due."""
         if self._warmup > 0 or len(self._traced) == TRACED_STEPS:
             self._warmup -= 1

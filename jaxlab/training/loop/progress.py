@@ -30,12 +30,10 @@ def ignore_write_errors(sink: Callable[[str], object]) -> Callable[[str], None]:
     return write
 
 
-@contextlib.contextmanager
-def progress_bar(start: int, steps: int) -> Iterator[tqdm]:
+def progress_bar(start: int, steps: int) -> tqdm:
     """Opens a progress bar, which shows only on a terminal and on process 0."""
     disable = True if jax.process_index() else None
-    with tqdm(total=steps, initial=start, unit="step", disable=disable) as bar:
-        yield bar
+    return tqdm(total=steps, initial=start, unit="step", disable=disable)
 
 
 @contextlib.contextmanager

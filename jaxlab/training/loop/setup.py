@@ -20,6 +20,7 @@ from jaxlab.core.state import State
 from jaxlab.errors import UserError, explain_out_of_memory
 from jaxlab.health.protocol import STATUS_FILE_ENV
 from jaxlab.health.worker import Monitor, monitor, report_to_supervisor
+from jaxlab.parallel import cpu_dispatch
 from jaxlab.parallel.distributed import (
     find_unused_accelerator,
     resolve_distributed,
@@ -27,7 +28,7 @@ from jaxlab.parallel.distributed import (
     start_processes,
 )
 from jaxlab.parallel.multihost import broadcast_from_process_0
-from jaxlab.strategies.base import ObservesStart, PeerSync, SharesClock
+from jaxlab.strategies.base import ObservesStart, PeerSync, SharesClock, StepFn
 from jaxlab.system import logs
 from jaxlab.training import loggers, precompile, restore, resume, run_info, saved_run
 from jaxlab.training.fit.job import build_fitted_program
@@ -50,7 +51,6 @@ from jaxlab.training.loop.progress import log_while_busy, progress_bar
 from jaxlab.training.loop.reference import Reference
 from jaxlab.training.loop.silent_corruption import ReplicaConsistencyCheck
 from jaxlab.training.loop.step_metrics import StepMetrics
-from jaxlab.training.loop.step_runner import StepRunner
 from jaxlab.training.metrics import Writer, open_writer
 from jaxlab.training.program import Program, make_job_mesh
 from jaxlab.training.signals import catch_stop_signals, read_exit_code
@@ -81,21 +81,101 @@ class Job(NamedTuple):
     compiler: EarlyCompiler
 
 
-class Loop(NamedTuple):
-    """The components that the training loop calls."""
+@dataclasses.dataclass
+class Loop:
+    """The components of the training loop, and the phases of a step.
 
-    next_batch: Callable[[int], data.Batch]
-    train_step: Callable[[int, State, data.Batch], tuple[State, dict[str, jax.Array]]]
+    Each phase is reported to the timer or the health monitor.
+    """
+
+    job: Job
+    batches: Iterator
+    held_out: Callable[[], Iterator]
+    timer: StepTimer
+    profiler: StepProfiler | None
+    writer: Writer
     metrics: StepMetrics
     sdc: ReplicaConsistencyCheck
-    sync_peers: Callable[[int, State, bool], tuple[int, State]]
-    evaluate: Callable[[State], evaluator.EvalResult]
-    evaluate_base: Callable[[State], evaluator.EvalResult]
-    """Like `evaluate`, but generates no sample."""
-    extend_curve: Callable[[int, State], None]
-    schedule: Schedule
     checkpointer: Checkpointer
+    schedule: Schedule
     stop_signals: list[str]
+    has_evaluated: bool = False
+
+    def __post_init__(self) -> None:
+        # Checking against a protocol is too slow for every step.
+        peers = self.job.peers
+        self._clock = peers if isinstance(peers, SharesClock) else None
+        self._step_fn: StepFn = self._run_first_step
+
+    def next_batch(self, step: int) -> data.Batch:
+        """Begins a step, and returns its batch."""
+        self.job.health.step(step)
+        with self.timer("data"), self.job.health.section("input"):
+            return next(self.batches)
+
+    def train_step(
+        self, step: int, state: State, batch: data.Batch
+    ) -> tuple[State, dict[str, jax.Array]]:
+        """Dispatches a step; donates `state`."""
+        call = partial(self._step_fn, state, batch)
+        state, metrics = self.profiler.run_step(step, call) if self.profiler else call()
+        self.job.health.record_loss(metrics["loss"])
+        return state, metrics
+
+    def _run_first_step(
+        self, state: State, batch: data.Batch
+    ) -> tuple[State, dict[str, jax.Array]]:
+        """Accounts for the time that compiling takes, and sets up the later steps."""
+        self._step_fn = self.job.program.step
+        with self.timer("compile"), log_while_busy("compiling the train step"):
+            self.job.compiler.wait()
+            if not cpu_dispatch.is_synchronous():
+                return self._step_fn(state, batch)
+            # A synchronous first call would count the step itself as compile time.
+            self._step_fn = cpu_dispatch.compile_with_reused_memory(
+                self._step_fn, state, batch
+            )
+        with log_while_busy("running the first step"):
+            return self._step_fn(state, batch)
+
+    def sync_peers(self, step: int, state: State, final: bool) -> tuple[int, State]:
+        """Returns the state after any exchange, and its step: peers may be ahead."""
+        with self.job.health.section("peers"):
+            state = self.job.peers.sync(step, state, self.writer.scalars, final)
+        if self._clock is None:
+            return step, state
+        skipped = self._clock.current_step() - step
+        if skipped:
+            self.metrics.skip(skipped, state)
+        return step + skipped, state
+
+    def evaluate(self, state: State, with_sample: bool = True) -> evaluator.EvalResult:
+        """Scores the held-out data and, `with_sample`, generates a sample."""
+        notice: contextlib.AbstractContextManager = contextlib.nullcontext()
+        if not self.has_evaluated:
+            notice = log_while_busy("compiling and running the first evaluation")
+            self.has_evaluated = True
+        program = self.job.program
+        if not with_sample:
+            run = dataclasses.replace(program.run, sample=config.Sample(tokens=0))
+            program = program._replace(run=run)
+        with self.timer("evaluation"), notice:
+            return evaluator.evaluate(program, self.job.tokens, self.held_out(), state)
+
+    def extend_curve(self, step: int, state: State) -> None:
+        """Logs a point of the held-out curve; the next evaluation reports a failure."""
+        self.metrics.flush(state)
+        if not self.has_evaluated:
+            self.checkpointer.secure(step, state)
+            self.has_evaluated = True
+        program = self.job.program._replace(evaluate_each=None)
+        batches = itertools.islice(self.held_out(), self.schedule.curve_batches)
+        # Fewer rows get another tag, so that a set of weights has one `eval/loss`.
+        tag = "eval/quick_loss" if self.schedule.curve_batches else "eval/loss"
+        with self.timer("evaluation"):
+            result = evaluator.evaluate(program, self.job.tokens, batches, state, tag)
+        if result.scores:
+            self.metrics.write_eval(step, result)
 
 
 @contextlib.contextmanager
@@ -302,14 +382,18 @@ def open_loop(job: Job, state: State, resume_step: int | None) -> Iterator[Loop]
     run = program.run
     start = resume_step or 0
     folder = storage.as_path(run.out) if jax.process_index() == 0 else None
-    check_free_space(job.checkpoints, restore.to_checkpoint(program, program.abstract))
+    saved = restore.to_checkpoint(program, program.abstract)
+    check_free_space(job.checkpoints, saved)
     with contextlib.ExitStack() as stack:
         sdc = ReplicaConsistencyCheck(program, state, start, job.health, logger.info)
         writer = stack.enter_context(open_writer(folder, resume_step, run.loggers))
         # These two read the previous config, which `_record_start` replaces.
         if message := resume.describe_lr_jump(run, start):
             logger.info(message)
-        offset = _find_stream_offset(job, start)
+        # An island's stream starts at an offset, so its last batch is not masked.
+        total = None if run.island else job.total_sequences
+        find_offset = partial(resume.stream_offset, run, start, total)
+        offset = broadcast_from_process_0(find_offset)
         epoch_metric = run_info.make_epoch_metric(run, job.tokens, offset)
         _record_start(job, start, writer, folder)
 
@@ -318,51 +402,37 @@ def open_loop(job: Job, state: State, resume_step: int | None) -> Iterator[Loop]
         bar = stack.enter_context(progress_bar(start, run.steps))
         schedules = _make_schedule_metrics(program, start, epoch_metric)
         timer = StepTimer(program, start, job.health.pause)
-        checkpointer = _make_checkpointer(job, sdc, timer, writer)
-        profiler = _open_profiler(job, start, stack) if run.profile else None
-        run_step = StepRunner(program.step, start, timer, profiler, job.compiler.wait)
+        checkpointer = Checkpointer(
+            checkpoints=job.checkpoints,
+            snapshots=job.snapshots,
+            description=job.description,
+            sdc=sdc,
+            timer=timer,
+            # A resumed run must find the metrics of all steps up to its checkpoint.
+            before_commit=writer.flush,
+            schedule=_schedule_snapshots(run.checkpoint, saved),
+        )
+        profiler = None
+        if run.profile:
+            pause = partial(job.health.pause, "profile")
+            profiler = StepProfiler(run.out, run.steps - start, pause)
+            stack.callback(profiler.close)
         metrics = StepMetrics(
             program, start, writer, timer, bar, schedules, save=checkpointer.save
         )
-        phases = _Phases(
+        yield Loop(
             job=job,
             batches=batches,
             held_out=held_out,
-            run_step=run_step,
             timer=timer,
+            profiler=profiler,
             writer=writer,
             metrics=metrics,
+            sdc=sdc,
             checkpointer=checkpointer,
             schedule=plan_evaluations(run, job.tokens, program.eval_sequences),
-        )
-        yield Loop(
-            next_batch=phases.next_batch,
-            train_step=phases.train_step,
-            metrics=metrics,
-            sdc=sdc,
-            sync_peers=phases.sync_peers,
-            evaluate=phases.evaluate,
-            evaluate_base=partial(phases.evaluate, with_sample=False),
-            extend_curve=phases.extend_curve,
-            schedule=phases.schedule,
-            checkpointer=checkpointer,
             stop_signals=stop_signals,
         )
-
-
-def _open_profiler(job: Job, start: int, stack: contextlib.ExitStack) -> StepProfiler:
-    run = job.program.run
-    pause = partial(job.health.pause, "profile")
-    profiler = StepProfiler(run.out, run.steps - start, pause)
-    return stack.enter_context(contextlib.closing(profiler))
-
-
-def _find_stream_offset(job: Job, start: int) -> int:
-    """Returns `resume.stream_offset` on every process."""
-    run = job.program.run
-    # An island's stream starts at an offset, so its last batch is not masked.
-    total = None if run.island else job.total_sequences
-    return broadcast_from_process_0(partial(resume.stream_offset, run, start, total))
 
 
 def _record_start(
@@ -410,95 +480,4 @@ def _make_schedule_metrics(
     lr_metric(start + 1)  # compiles the schedule now, not between two steps
     overlap_metrics = run_info.make_overlap_metrics(program)
 
-    def schedules(step: int) -> dict[str, float]:
-        return lr_metric(step) | epoch_metric(step) | overlap_metrics
-
-    return schedules
-
-
-def _make_checkpointer(
-    job: Job, sdc: ReplicaConsistencyCheck, timer: StepTimer, writer: Writer
-) -> Checkpointer:
-    program = job.program
-    abstract_checkpoint = restore.to_checkpoint(program, program.abstract)
-    return Checkpointer(
-        checkpoints=job.checkpoints,
-        snapshots=job.snapshots,
-        description=job.description,
-        sdc=sdc,
-        timer=timer,
-        # A resumed run must find the metrics of all steps up to its checkpoint.
-        before_commit=writer.flush,
-        schedule=_schedule_snapshots(program.run.checkpoint, abstract_checkpoint),
-    )
-
-
-@dataclasses.dataclass
-class _Phases:
-    """The phases of a step, each reported to the timer or the health monitor."""
-
-    job: Job
-    batches: Iterator
-    held_out: Callable[[], Iterator]
-    run_step: StepRunner
-    timer: StepTimer
-    writer: Writer
-    metrics: StepMetrics
-    checkpointer: Checkpointer
-    schedule: Schedule
-    has_evaluated: bool = False
-
-    def __post_init__(self) -> None:
-        # Checking against a protocol is too slow for every step.
-        peers = self.job.peers
-        self._clock = peers if isinstance(peers, SharesClock) else None
-
-    def next_batch(self, step: int) -> data.Batch:
-        self.job.health.step(step)
-        with self.timer("data"), self.job.health.section("input"):
-            return next(self.batches)
-
-    def train_step(
-        self, step: int, state: State, batch: data.Batch
-    ) -> tuple[State, dict[str, jax.Array]]:
-        state, metrics = self.run_step(step, state, batch)
-        self.job.health.record_loss(metrics["loss"])
-        return state, metrics
-
-    def sync_peers(self, step: int, state: State, final: bool) -> tuple[int, State]:
-        """Returns the state after any exchange, and its step: peers may be ahead."""
-        with self.job.health.section("peers"):
-            state = self.job.peers.sync(step, state, self.writer.scalars, final)
-        if self._clock is None:
-            return step, state
-        skipped = self._clock.current_step() - step
-        if skipped:
-            self.metrics.skip(skipped, state)
-        return step + skipped, state
-
-    def evaluate(self, state: State, with_sample: bool = True) -> evaluator.EvalResult:
-        notice: contextlib.AbstractContextManager = contextlib.nullcontext()
-        if not self.has_evaluated:
-            notice = log_while_busy("compiling and running the first evaluation")
-            self.has_evaluated = True
-        program = self.job.program
-        if not with_sample:
-            run = dataclasses.replace(program.run, sample=config.Sample(tokens=0))
-            program = program._replace(run=run)
-        with self.timer("evaluation"), notice:
-            return evaluator.evaluate(program, self.job.tokens, self.held_out(), state)
-
-    def extend_curve(self, step: int, state: State) -> None:
-        """Logs a point of the held-out curve; the next evaluation reports a failure."""
-        self.metrics.flush(state)
-        if not self.has_evaluated:
-            self.checkpointer.secure(step, state)
-            self.has_evaluated = True
-        program = self.job.program._replace(evaluate_each=None)
-        batches = itertools.islice(self.held_out(), self.schedule.curve_batches)
-        # Fewer rows get another tag, so that a set of weights has one `eval/loss`.
-        tag = "eval/quick_loss" if self.schedule.curve_batches else "eval/loss"
-        with self.timer("evaluation"):
-            result = evaluator.evaluate(program, self.job.tokens, batches, state, tag)
-        if result.scores:
-            self.metrics.write_eval(step, result)
+    return lambda step: lr_metric(step) | epoch_metric(step) | overlap_metrics

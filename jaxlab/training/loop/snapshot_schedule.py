@@ -4,6 +4,7 @@ import math
 import os
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 
 import jax
 import numpy as np
@@ -44,39 +45,31 @@ def young_interval(cost: float, mtbf: float) -> float:
     return max(math.sqrt(2 * cost * mtbf), cost / MAX_OVERHEAD)
 
 
+@dataclass
 class SnapshotSchedule:
     """Decides after which steps to take a snapshot, identically on all processes.
 
     The processes' clocks differ, so the processes compare their elapsed times after an
     agreed number of steps.
-
-    Attributes:
-        cost: the seconds for which the last snapshot blocked training.
     """
 
-    def __init__(
-        self,
-        mtbf: float,
-        cost: float,
-        clock: Callable[[], float] = time.monotonic,
-        interval: float = 0.0,
-    ) -> None:
-        """Starts the first interval; all processes call this together.
+    mtbf: float
+    cost: float
+    """The seconds for which the last snapshot blocked training."""
+    clock: Callable[[], float] = time.monotonic
+    interval: float = 0.0
+    """If positive, the seconds that replace Young's interval."""
 
-        A positive `interval`, in seconds, replaces Young's.
-        """
-        self._interval = interval
-        self._mtbf = mtbf
-        self.cost = cost
-        self._clock = clock
+    def __post_init__(self) -> None:
+        """Starts the first interval; all processes call this together."""
         _max_over_processes(0.0, 0.0, 0.0, 0.0)  # compiles now, not between two steps
-        self._saved_at = self._checked_at = clock()
+        self._saved_at = self._checked_at = self.clock()
         self._steps = 0
         self._check_after = 1
 
     def record_save(self) -> None:
         """Starts a new interval, after a checkpoint or a snapshot."""
-        self._saved_at = self._clock()
+        self._saved_at = self.clock()
 
     def count_step(self) -> bool:
         """Counts a step; returns whether all processes must now call `agree`."""
@@ -91,14 +84,14 @@ class SnapshotSchedule:
         process `is_writing` an earlier one. `background_cost`, in seconds, is added to
         `cost` when the interval is computed.
         """
-        now = self._clock()
+        now = self.clock()
         age, step_time, cost, is_busy = _max_over_processes(
             now - self._saved_at,
             (now - self._checked_at) / self._steps,
             self.cost + background_cost,
             float(is_writing),
         )
-        interval = self._interval or young_interval(cost, self._mtbf)
+        interval = self.interval or young_interval(cost, self.mtbf)
         remaining = interval - age if age < interval else interval
         steps = math.ceil(remaining / max(step_time, MIN_STEP_S))
         steps = min(steps, MAX_EXTRAPOLATION * self._steps)

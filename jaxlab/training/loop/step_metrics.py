@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any, NoReturn
 
 import jax
@@ -26,34 +27,24 @@ MAX_SILENCE_S = 30.0
 """Without a terminal, slow steps are logged this often, whatever `log_every` is."""
 
 
+@dataclass
 class StepMetrics:
     """Holds the latest step's metrics on the device until the next step is queued."""
 
-    def __init__(
-        self,
-        program: Program,
-        start: int,
-        writer: Writer,
-        timer: StepTimer,
-        bar: tqdm,
-        schedules: Callable[[int], dict[str, float]],
-        save: Callable[[int, State], None],
-    ) -> None:
-        """Prepares the logging of the steps after `start`.
+    program: Program
+    start: int
+    """The step after which the logging begins."""
+    writer: Writer
+    timer: StepTimer
+    bar: tqdm
+    schedules: Callable[[int], dict[str, float]]
+    """Returns the metrics that depend only on the step number."""
+    save: Callable[[int, State], None]
+    """Checkpoints the last good state after a non-finite step."""
 
-        `schedules` returns the metrics that depend only on the step number. `save`
-        checkpoints the last good state after a non-finite step.
-        """
-        self._program = program
-        self._run = program.run
-        self._start = start
-        self._writer = writer
-        self._timer = timer
-        self._bar = bar
-        self._schedules = schedules
-        self._save = save
+    def __post_init__(self) -> None:
         self._synchronous = cpu_dispatch.is_synchronous()
-        self._last_line = start, time.monotonic()
+        self._last_line = self.start, time.monotonic()
         self._pending: tuple[int, dict[str, jax.Array]] | None = None
         self._loss_sums: list[tuple[Any, Any]] = []  # since the last point
 
@@ -74,17 +65,17 @@ class StepMetrics:
             return
         (step, metrics) = self._pending
         self._pending = None
-        program = self._program
-        run = self._run
+        program = self.program
+        run = program.run
         values = to_host(metrics)
-        self._bar.update()
+        self.bar.update()
         if not values["finite"].all() and run.on_nonfinite == "stop":
             self._stop(step, state, float(values["loss"].mean()))
         if exchange := program.strategy.step_metrics(program.abstract, step, values):
-            self._writer.scalars(step, exchange)
+            self.writer.scalars(step, exchange)
         scalars = run_info.step_scalars(values)
         loss = scalars["train/loss"]
-        self._bar.set_postfix_str(f"loss {loss:.3f}", refresh=step == self._start + 1)
+        self.bar.set_postfix_str(f"loss {loss:.3f}", refresh=step == self.start + 1)
         count = scalars.get("train/loss_tokens", scalars.get("train/pairs", 1))
         if values["finite"].all() and count:
             self._loss_sums.append((loss * count, count))
@@ -92,8 +83,8 @@ class StepMetrics:
             if self._loss_sums:
                 loss = scalars["train/loss"] = mean_loss(self._loss_sums)[0]
                 self._loss_sums.clear()
-            times = self._timer.lap(step)
-            self._writer.scalars(step, scalars | self._schedules(step) | times)
+            times = self.timer.lap(step)
+            self.writer.scalars(step, scalars | self.schedules(step) | times)
             self._log_line(step, loss, times["time/tokens_per_second"])
         elif (seconds := time.monotonic() - self._last_line[1]) > MAX_SILENCE_S:
             tokens = (step - self._last_line[0]) * run.batch_size * run.seq_len
@@ -102,23 +93,23 @@ class StepMetrics:
     def skip(self, steps: int, state: State) -> None:
         """Accounts for steps that other islands took, which are not throughput."""
         self.flush(state)
-        self._bar.update(steps)
-        self._timer.skip(steps)
+        self.bar.update(steps)
+        self.timer.skip(steps)
         self._last_line = self._last_line[0] + steps, self._last_line[1]
 
     def _log_line(self, step: int, loss: float, tokens_per_second: float) -> None:
         self._last_line = step, time.monotonic()
-        if self._bar.disable:  # no terminal
-            log_progress(step, self._run.steps, loss, tokens_per_second)
+        if self.bar.disable:  # no terminal
+            log_progress(step, self.program.run.steps, loss, tokens_per_second)
 
     def write_eval(self, step: int, result: EvalResult) -> None:
         """Writes an evaluation's metrics and sample, and logs its loss."""
-        steps = self._run.steps
+        steps = self.program.run.steps
         tag, loss = next(iter(result.scores.items()))
-        self._writer.scalars(step, result.scores)
+        self.writer.scalars(step, result.scores)
         if result.sample:
-            self._writer.text(step, "sample", f"```text\n{result.sample}\n```")
-        self._writer.flush()  # a run that resumes from this step does not evaluate it
+            self.writer.text(step, "sample", f"```text\n{result.sample}\n```")
+        self.writer.flush()  # a run that resumes from this step does not evaluate it
         with tqdm.external_write_mode():
             accuracy = result.scores.get("eval/accuracy")
             further = "" if accuracy is None else f", eval/accuracy {accuracy:.3f}"
@@ -129,13 +120,13 @@ class StepMetrics:
     def _stop(self, step: int, state: State, loss: float) -> NoReturn:
         # Independent replicas have trained on, so only a single model can be saved.
         outcome = "the last checkpoint there is intact"
-        if self._program.outer is None:
+        if self.program.outer is None:
             # With a nonzero `skipped`, the resumed run would reject every update.
-            self._save(step - 1, state._replace(skipped=state.skipped * 0))
+            self.save(step - 1, state._replace(skipped=state.skipped * 0))
             outcome = "the state before it is saved there"
         # The research worker recognizes divergence by the words "is not finite".
         raise UserError(
             f"the loss or gradient of step {step} is not finite (loss {loss:.4g}) in "
-            f"{self._run.out}; {outcome}; try a lower learning rate with "
+            f"{self.program.run.out}; {outcome}; try a lower learning rate with "
             "--allow-change, or --on-nonfinite skip"
         )
