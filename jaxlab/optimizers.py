@@ -421,11 +421,9 @@ def get_inner(optimizer: Any) -> Any:
 
 def replace_inner(optimizer: Any, inner: Any) -> Any:
     """Returns the optimizer for which `get_inner` gives `inner`."""
-    return (
-        replace(optimizer, inner=inner)
-        if isinstance(optimizer, OuterOptimizer)
-        else inner
-    )
+    if isinstance(optimizer, OuterOptimizer):
+        return replace(optimizer, inner=inner)
+    return inner
 
 
 def is_muon(optimizer: object) -> bool:

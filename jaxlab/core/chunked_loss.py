@@ -23,7 +23,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import optax
-from jax.sharding import AxisType, PartitionSpec
+from jax.sharding import PartitionSpec
 from jaxtyping import Array, Float, Int
 
 from jaxlab.parallel import collectives
@@ -89,8 +89,7 @@ def sum_in_chunks(
 def _batch_axes(batch: int) -> tuple[str, ...] | None:
     """Returns the automatic axes that shard the batch; None: cannot chunk."""
     mesh = jax.sharding.get_abstract_mesh()
-    types = zip(mesh.axis_names, mesh.axis_types, strict=True)
-    axes = [name for name, axis_type in types if axis_type != AxisType.Manual]
+    axes = [name for name in mesh.axis_names if name not in mesh.manual_axes]
     axes = tuple(name for name in axes if mesh.shape[name] > 1)
     devices = math.prod(mesh.shape[name] for name in axes)
     shards_batch_only = set(axes) <= set(RULES["batch"]) and batch % devices == 0
@@ -199,9 +198,7 @@ def _loop_over_chunks(loss_fn, size, argnums, x_btd, head, targets_bt, mask_bt):
         grad_fn = jax.value_and_grad(loss_fn, argnums, has_aux=True)
         totals, gradient = grad_fn(*arguments)
         by_argnum = dict(zip(argnums, gradient, strict=True))
-        dhead = jax.tree.map(
-            lambda g: g.astype(_accumulator_dtype(g)), by_argnum.get(1)
-        )
+        dhead = jax.tree.map(_widen, by_argnum.get(1))
         return (totals, dhead), by_argnum.get(0)
 
     def add(index, carry):
@@ -240,6 +237,6 @@ def zeros_like_result(function: Callable[..., Any], *arguments: Any) -> Any:
     return jax.tree.structure(shapes).unflatten(map(zeros, jaxpr.out_avals))
 
 
-def _accumulator_dtype(x: Array) -> jnp.dtype:
-    """Returns the dtype in which chunks are accumulated, at least float32."""
-    return jnp.promote_types(x.dtype, jnp.float32)
+def _widen(x: Array) -> Array:
+    """Casts to the dtype in which chunks are accumulated, at least float32."""
+    return x.astype(jnp.promote_types(x.dtype, jnp.float32))

@@ -202,9 +202,19 @@ def _match_names(field: str, pattern: str | None, names: list[str]) -> set[str]:
 
 
 def to_storage(plan: TuningPlan, path: KeyPath, x: chex.ArrayTree) -> chex.ArrayTree:
-    """Converts a weight to its storage dtype."""
+    """Casts a loaded weight to its storage dtype; if frozen on CPU, into a new buffer.
+
+    On CPU a loaded array shares its memory with NumPy, so the array cannot be donated.
+    Without the new buffer, the first program to receive the frozen weights would hold a
+    second copy of all frozen weights.
+    """
     role = plan.roles[weight_name(path)]
-    return x if role.trained else _store(role, x)
+    if role.trained:
+        return x
+    on_cpu = get_target_platform() == "cpu"
+    if isinstance(x, jax.Array) and x.dtype == role.dtype and on_cpu:
+        return jnp.copy(x)
+    return _cast(role, x)
 
 
 def frozen_to_storage(
@@ -212,26 +222,13 @@ def frozen_to_storage(
 ) -> chex.ArrayTree | None:
     """Converts a frozen weight to its storage dtype; None for a trainable one."""
     role = plan.roles[weight_name(path)]
-    return None if role.trained else _store(role, x)
+    return None if role.trained else to_storage(plan, path, x)
 
 
 def loading_dtype(plan: TuningPlan, path: KeyPath) -> str:
     """Returns the dtype to which the host casts a weight; devices quantize to int8."""
     dtype = plan.roles[weight_name(path)].dtype
     return "float32" if dtype == "int8" else dtype
-
-
-def _store(role: WeightRole, x: chex.ArrayTree) -> chex.ArrayTree:
-    """Casts a weight that has just been loaded; on CPU, always into a new buffer.
-
-    On CPU a loaded array shares its memory with NumPy, so the array cannot be donated.
-    Without the new buffer, the first program to receive the frozen weights would hold a
-    second copy of all frozen weights.
-    """
-    on_cpu = get_target_platform() == "cpu"
-    if isinstance(x, jax.Array) and x.dtype == role.dtype and on_cpu:
-        return jnp.copy(x)
-    return _cast(role, x)
 
 
 def _cast(role: WeightRole, x: chex.ArrayTree) -> chex.ArrayTree:

@@ -131,13 +131,6 @@ class SupportsMeshCheck(Protocol):
         """Raises ConfigError if the model cannot be sharded over the mesh."""
 
 
-@runtime_checkable
-class HasDtype(Protocol):
-    """A model config that names its compute dtype."""
-
-    dtype: str
-
-
 def implements[P](config: object, protocol: type[P]) -> TypeGuard[P]:
     """Returns whether a config has all members of a protocol.
 
@@ -164,7 +157,8 @@ def build_model(config: object, vocab: int) -> Model:
 
 def compute_dtype(config: object) -> str:
     """Returns a model config's compute dtype, float32 by default."""
-    return config.dtype if implements(config, HasDtype) else "float32"
+    dtype = getattr(config, "dtype", None)
+    return "float32" if dtype is None else dtype
 
 
 def takes_segments(apply: Apply) -> bool:

@@ -4,7 +4,6 @@ A model with `Model.lazy` receives them as they are and calls `astype` where it 
 weight. For other models `materialize` converts them to arrays first.
 """
 
-from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple
@@ -132,30 +131,25 @@ def merge_params(params: chex.ArrayTree, frozen: chex.ArrayTree | None) -> Any:
 def split_adapters(weights: chex.ArrayTree) -> tuple[Any, Any]:
     """Inverts `merge_params`; without adapters returns `(weights, None)`."""
 
-    def select(
-        if_adapted: Callable[..., object], otherwise: Callable[..., object]
-    ) -> Any:
-        return jax.tree.map(
-            lambda x: if_adapted(x) if isinstance(x, AdaptedMatrix) else otherwise(x),
-            weights,
-            is_leaf=_is_leaf,
-        )
+    def get_adapter(x: object) -> object:
+        return x.adapter if isinstance(x, AdaptedMatrix) else None
 
-    adapters = select(lambda x: x.adapter, lambda x: None)
+    def get_base(x: object) -> object:
+        return x.base if isinstance(x, AdaptedMatrix) else x
+
+    adapters = jax.tree.map(get_adapter, weights, is_leaf=_is_leaf)
     if not jax.tree.leaves(adapters):
         return weights, None
-    return adapters, select(lambda x: x.base, lambda x: x)
+    return adapters, jax.tree.map(get_base, weights, is_leaf=_is_leaf)
 
 
 def materialize(weights: chex.ArrayTree) -> Any:
     """Converts all weights to float32 arrays, with the adapters merged in."""
 
     def to_array(x: Any) -> Any:
-        is_array = x is None or isinstance(x, jax.Array)
-        integer = (
-            is_array and x is not None and not jnp.issubdtype(x.dtype, jnp.floating)
-        )
-        return x if x is None or integer else x.astype(jnp.float32)
+        if isinstance(x, jax.Array) and not jnp.issubdtype(x.dtype, jnp.floating):
+            return x
+        return None if x is None else x.astype(jnp.float32)
 
     return jax.tree.map(to_array, weights, is_leaf=_is_leaf)
 

@@ -54,10 +54,8 @@ def sample_token(
     vocab = logits.shape[-1]
     sample = partial(_sample_candidates, key_b, top_p=top_p)
     count = min(top_k or vocab, vocab)
-    if top_p == 1:
-        return (
-            sample(*jax.lax.top_k(logits, count)) if count < vocab else sample(logits)
-        )
+    if top_p == 1 and count == vocab:
+        return sample(logits)
     if count == vocab > TOP_P_CANDIDATES:
         # A few tokens almost always reach top_p, and top_k finds them 100 times faster
         # than a full sort.

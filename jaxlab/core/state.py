@@ -130,12 +130,9 @@ def weight_shardings(
     mesh: Mesh | AbstractMesh,
 ) -> Any:
     """Returns each weight's sharding from its logical axis names; None replicates."""
-    flat, tree = jax.tree.flatten(weights)
-    named = [()] * len(flat) if names is None else tree.flatten_up_to(names)
-    shardings = [
-        _weight_sharding(x.shape, y, mesh) for x, y in zip(flat, named, strict=True)
-    ]
-    return tree.unflatten(shardings)
+    if names is None:
+        return jax.tree.map(lambda x: _weight_sharding(x.shape, (), mesh), weights)
+    return jax.tree.map(lambda x, y: _weight_sharding(x.shape, y, mesh), weights, names)
 
 
 def _weight_sharding(

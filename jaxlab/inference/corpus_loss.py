@@ -63,7 +63,8 @@ def choose_sequences(
         run.data, isolate_documents=False, overlong="truncate"
     )
     length = min(TEXT_LENGTH, context)
-    if seq_len is None and (run.evaluate.version == 1 or not _is_exportable(model)):
+    is_built_in = isinstance(model.model, config.GPT)  # another may need its own length
+    if seq_len is None and (run.evaluate.version == 1 or not is_built_in):
         options = run.data  # an earlier release's run scores as it did
         length = run.seq_len
     longest = measure_longest_conversation(tokens.flags("eval"))
@@ -71,11 +72,6 @@ def choose_sequences(
         length = max(length, min(2 ** math.ceil(math.log2(longest)), context))
     run = dataclasses.replace(run, seq_len=seq_len or length, data=options)
     return model._replace(run=run)
-
-
-def _is_exportable(model: TrainedModel) -> bool:
-    """Returns whether it is the built-in model; another may need its own length."""
-    return isinstance(model.model, config.GPT)
 
 
 def score_corpus(

@@ -142,7 +142,7 @@ class Harness:
                 truncated += sum(len(ids) > room for ids in prompts)
                 # Each batch has its own seed, so that repeats are independent samples.
                 completions = self._write(
-                    [ids[-room:] for ids in prompts], stops, *sampling, seed=batch[0]
+                    [ids[-room:] for ids in prompts], stops, sampling, seed=batch[0]
                 )
                 for index, text in zip(batch, completions, strict=True):
                     texts[index] = text
@@ -182,11 +182,10 @@ class Harness:
         stripped = context.rstrip()
         continuation = context[len(stripped) :] + continuation
         context = stripped
-        context_ids, all_ids = map(self._encode, (context, context + continuation))
         if not context:
-            context_ids = bos_ids(self.tokenizer) or [self.tokenizer.eos]
-            ids = self.tokenizer.encode(continuation).tolist()
-            return context_ids, ids
+            start = bos_ids(self.tokenizer) or [self.tokenizer.eos]
+            return start, self.tokenizer.encode(continuation).tolist()
+        context_ids, all_ids = map(self._encode, (context, context + continuation))
         return context_ids, all_ids[len(context_ids) :]
 
     def _score_pairs(
@@ -219,10 +218,7 @@ class Harness:
         self,
         prompts: list[list[int]],
         stops: list[list[str]],
-        tokens: int,
-        temperature: float,
-        top_k: int,
-        top_p: float,
+        sampling: _Sampling,
         seed: int,
     ) -> list[str]:
         """Generates one batch of completions."""
@@ -238,10 +234,7 @@ class Harness:
             key=jax.random.key(seed),
             eos=self.ends,
             vocab=self.tokenizer.vocab_size,
-            tokens=tokens,
-            temperature=temperature,
-            top_k=top_k,
-            top_p=top_p,
+            **sampling._asdict(),
         )
         for token_b in steps:
             for row, token in enumerate(token_b):
@@ -283,21 +276,17 @@ def evaluate(
 
     model = HarnessLM(trained, *options)
     manager = TaskManager()
-    task_specs: list[Any] = []
     for task in tasks:
         if Path(task).suffix in (".yaml", ".yml"):
             if not Path(task).is_file():
                 raise UserError(f"there is no file {task}")
-            task_specs.append(task)
-        elif task in manager.all_tasks:
-            task_specs.append(task)
-        else:
+        elif task not in manager.all_tasks:
             hint = suggest_name(task, manager.all_tasks)
             raise UserError(f"lm-evaluation-harness has no task {task!r}{hint}")
     try:
         results = evaluator.simple_evaluate(
             model,
-            tasks=task_specs,
+            tasks=list(tasks),
             num_fewshot=shots,
             limit=limit or None,
             task_manager=manager,
@@ -305,12 +294,9 @@ def evaluate(
             log_samples=False,
         )
     except (OSError, ValueError) as error:  # ConnectionError is an OSError
+        reason = " ".join(str(error).split())[:300]
         raise UserError(
-            f"the data of {', '.join(tasks)} cannot be read: {_one_line(error)}; it "
+            f"the data of {', '.join(tasks)} cannot be read: {reason}; it "
             "must be in the `datasets` cache ($HF_HOME) or on the Hub"
         ) from error
     return {} if results is None else results.get("results", {})
-
-
-def _one_line(error: Exception) -> str:
-    return " ".join(str(error).split())[:300]

@@ -211,7 +211,7 @@ def _describe_rounding(restored: RestoredWeights, params: Any, base: BaseModel) 
         map_base = partial(jax.tree.map_with_path, tree=zeros)
     mapping_fn = partial(get_tensor_mapping, model=cast(config.GPT, program.run.model))
     try:
-        return describe_rounding(params, map_base, mapping_fn, "bfloat16")
+        return describe_rounding(params, map_base, mapping_fn)
     except UserError as error:
         return f"cannot measure how much of the update bfloat16 rounds away: {error}"
 

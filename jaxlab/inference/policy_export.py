@@ -73,7 +73,7 @@ def _describe_rounding(checkpoint: hf_checkpoint.Checkpoint) -> str:
 
     params = hf_checkpoint.merge_adapters(checkpoint.params)
     mapping_fn = partial(hf_checkpoint.get_export_mapping, model=model)
-    return describe_rounding(params, map_base, mapping_fn, "bfloat16")
+    return describe_rounding(params, map_base, mapping_fn)
 
 
 def _format_card(checkpoint: hf_checkpoint.Checkpoint, run: RLRun, step: int) -> str:

@@ -16,11 +16,10 @@ def describe_rounding(
     params: Any,
     map_base: Callable[[Callable[[KeyPath, Any], object]], object],
     mapping_fn: Callable[[KeyPath], TensorMapping],
-    dtype: str,
 ) -> str:
     """Returns a line on what rounding does to the update, `params` minus the base.
 
-    An update of less than half the distance between two values of `dtype` is undone.
+    An update of less than half the distance between two values of bfloat16 is undone.
     The first figure is the part of the rounding error that opposes the update, which
     estimates the lost share of the gain. The second is the size of the entire error.
 
@@ -28,7 +27,6 @@ def describe_rounding(
         params: the trained weights, with any adapters merged.
         map_base: calls a function with the path and value of each weight of the base.
         mapping_fn: returns the exported tensors of a path.
-        dtype: their dtype.
     """
     weights = dict(jax.tree.leaves_with_path(params))
     products = []
@@ -37,7 +35,7 @@ def describe_rounding(
         trained = np.asarray(weights[path], np.float32)
         update = trained - np.asarray(base, np.float32)
         written = trained - np.float32(mapping_fn(path).offset)
-        error = written.astype(jnp.dtype(dtype)).astype(np.float32) - written
+        error = written.astype(jnp.bfloat16).astype(np.float32) - written
         pairs = (update, update), (update, error), (error, error)
         products.append([np.sum(x * y, dtype=np.float64) for x, y in pairs])
 
@@ -46,6 +44,6 @@ def describe_rounding(
     if not update_sq:
         return "the weights are those of the base model"
     return (
-        f"rounding to {dtype} undoes {max(0, -overlap / update_sq):.1%} of the update, "
-        f"and its error has {math.sqrt(error_sq / update_sq):.1%} of the update's norm"
+        f"rounding to bfloat16 undoes {max(0, -overlap / update_sq):.1%} of the update,"
+        f" and its error has {math.sqrt(error_sq / update_sq):.1%} of the update's norm"
     )

@@ -204,19 +204,11 @@ def _compile(model, rows, size, temperature, top_k, top_p, vocab) -> Programs:
     per_sequence = int32((rows,))
     cache = jax.eval_shape(lambda: empty_backend_cache(model, rows, size.slots))
     key = jax.eval_shape(lambda: jax.random.key(0))
-    sampling = {"temperature": temperature, "top_k": top_k, "top_p": top_p}
+    sampling = dict(temperature=temperature, top_k=top_k, top_p=top_p, vocab=vocab)
+    shared = model, params, cache
     lowered = (
-        prefill.lower(model, params, cache, int32((rows, size.chunk)), int32(())),
-        decode.lower(
-            model,
-            params,
-            cache,
-            per_sequence,
-            per_sequence,
-            key=key,
-            **sampling,
-            vocab=vocab,
-        ),
+        prefill.lower(*shared, int32((rows, size.chunk)), int32(())),
+        decode.lower(*shared, per_sequence, per_sequence, key=key, **sampling),
     )
     with ThreadPoolExecutor() as pool:
         return Programs(*pool.map(lambda x: x.compile(), lowered))
@@ -277,9 +269,8 @@ def generate_tokens(
         3
     """
     _check_arguments(model, prompts, tokens, temperature, top_k, top_p)
-    sampling = {"temperature": temperature, "top_k": top_k, "top_p": top_p}
+    sampling = dict(temperature=temperature, top_k=top_k, top_p=top_p, vocab=vocab)
     model = _without_remat(model)
-    sampling = sampling | {"vocab": vocab}
     programs = programs or Programs(
         partial(prefill, model), partial(decode, model, **sampling)
     )
@@ -351,14 +342,11 @@ def pad_prompts(
 
     Dummy prompts pad the batch to a multiple of its number of shards.
     """
-    prompts = [*prompts, *[[0]] * (-len(prompts) % _batch_shards())]
+    sizes = jax.sharding.get_abstract_mesh().shape
+    shards = math.prod(sizes.get(axis, 1) for axis in RULES["batch"])
+    prompts = [*prompts, *[[0]] * (-len(prompts) % shards)]
     length_b = np.array([len(prompt) for prompt in prompts], np.int32)
     tokens_bt = np.zeros((len(prompts), padded + 1), np.int32)
     for row, prompt in enumerate(prompts):
         tokens_bt[row, : len(prompt)] = prompt
     return tokens_bt, length_b
-
-
-def _batch_shards() -> int:
-    sizes = jax.sharding.get_abstract_mesh().shape
-    return math.prod(sizes.get(axis, 1) for axis in RULES["batch"])

@@ -104,6 +104,7 @@ class GPT(GPTSizes):
         from jaxlab.models import generate, gpt
 
         model = self
+        run = gpt.apply_with_routing if routing else gpt.GPT.apply
 
         def make_manual_apply(devices):
             if model.qk_norm and model.qk_norm_over == "heads":
@@ -112,7 +113,6 @@ class GPT(GPTSizes):
                     "parallel.overlap shards them; pass --parallel.overlap off"
                 )
             shard = gpt.GPT(gpt.per_device_config(model, devices), by_hand=True)
-            run = gpt.apply_with_routing if routing else gpt.GPT.apply
             return lambda params, tokens, segments=None: run(
                 shard, {"params": params}, tokens, segments_bt=segments
             )
@@ -123,7 +123,6 @@ class GPT(GPTSizes):
             )
 
         def features(params, tokens, segments=None):
-            run = gpt.apply_with_routing if routing else gpt.GPT.apply
             outputs = run(
                 gpt.GPT(model),
                 {"params": params},
@@ -141,9 +140,7 @@ class GPT(GPTSizes):
             logical_axes=gpt.param_axis_names(model),
             shapes=gpt.param_shapes(model),
             apply_manual=make_manual_apply,
-            generate=lambda *args, **options: generate.generate_tokens(
-                model, *args, **options
-            ),
+            generate=partial(generate.generate_tokens, model),
             flops=lambda length: gpt.train_flops_per_token(model, length),
             lazy=True,
             features=features,

@@ -206,9 +206,7 @@ def attention(
     if mask_bts is None and (segments_bt is not None or window is not None):
         time_1t = jnp.arange(q_bthe.shape[1])[None]
         mask_bts = causal_mask(time_1t, time_1t, segments_bt, window)
-    if softcap is not None:
-        return _softcap_attention(q_bthe * factor, k_bske, v_bske, mask_bts, softcap)
-    if plain:
+    if plain and softcap is None:
         mask_b1ts = None if mask_bts is None else mask_bts[:, None]
         return jax.nn.dot_product_attention(
             *qkv, mask=mask_b1ts, is_causal=mask_bts is None, scale=factor
@@ -217,6 +215,8 @@ def attention(
     s, k = k_bske.shape[1:3]
     if mask_bts is None:
         mask_bts = jnp.tril(jnp.ones((1, t, s), bool))
+    if softcap is not None:
+        return _softcap_attention(q_bthe * factor, k_bske, v_bske, mask_bts, softcap)
     # Keep batch and KV heads as separate dimensions so that both can stay sharded.
     # Queries that share a KV head form the rows of one matrix.
     q_bkgte = q_bthe.swapaxes(1, 2).reshape(b, k, h // k, t, e)
@@ -310,9 +310,7 @@ def _cudnn_supports(
 
 def _softcap_attention(q_bthe, k_bske, v_bske, mask_bts, softcap):
     b, t, h, e = q_bthe.shape
-    s, k = k_bske.shape[1:3]
-    if mask_bts is None:
-        mask_bts = jnp.tril(jnp.ones((1, t, s), bool))
+    k = k_bske.shape[2]
     q_btkge = q_bthe.reshape(b, t, k, h // k, e)
     logits_bkgts = jnp.einsum(
         "btkge,bske->bkgts", q_btkge, k_bske, preferred_element_type=jnp.float32

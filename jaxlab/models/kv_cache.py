@@ -72,15 +72,13 @@ def cached_attention(
     cache: KVCache | LayerCache,
     layer: int | Array,
     positions_bt: Int[Array, "b t"],
-    plain: bool | None = None,
     **options: Any,
 ) -> tuple[Float[Array, "b t h e"], KVCache | LayerCache]:
     """Writes new keys and values to the cache and attends to it causally.
 
     Returns the attention output and the cache, updated at `positions_bt` (consecutive
     in each sequence), in place if it is donated. `layer` indexes a stacked cache.
-    `plain` and `options` (`window`, `scale`, `softcap`) are those of
-    `kernels.attention`.
+    `options` (`window`, `scale`, `softcap`) are those of `kernels.attention`.
     """
     if isinstance(cache, LayerCache):
         update = partial(_update_slots, positions_bt)
@@ -98,7 +96,7 @@ def cached_attention(
     mask_bts = kernels.causal_mask(
         positions_bt, slots_1s, window=options.pop("window", None)
     )
-    return kernels.attention(q_bthe, k_bske, v_bske, mask_bts, plain, **options), cache
+    return kernels.attention(q_bthe, k_bske, v_bske, mask_bts, **options), cache
 
 
 def _update_slots(positions_bt: Array, x_bkse: Array, new_btke: Array) -> Array:

@@ -89,11 +89,11 @@ def get_param(
     """
     init = postpone(init, (*module.path, name))
     init = nn.with_logical_partitioning(init, names)
-    if not manual:
-        param: Any = module.param(name, init, shape)
-        return param if lazy else param.astype(dtype)
-    param = module.param(name, init, collectives.fsdp_shard_shape(shape, names))
-    param = _gather_param(param, names, dtype)
+    if manual:
+        shard = module.param(name, init, collectives.fsdp_shard_shape(shape, names))
+        param: Any = _gather_param(shard, names, dtype)
+    else:
+        param = module.param(name, init, shape)
     return param if lazy else param.astype(dtype)
 
 

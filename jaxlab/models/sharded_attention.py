@@ -19,14 +19,14 @@ from jax import Array
 from jax.sharding import AxisType, PartitionSpec
 
 from jaxlab.models._compat import shard_map_unchecked
-from jaxlab.parallel.mesh import RULES, STAGE
+from jaxlab.parallel.mesh import STAGE, get_auto_axes
 
 
 def shards_evenly(batch_size: int, kv_heads: int) -> bool:
     """Returns whether there is a mesh on which no device repeats another's work."""
     mesh = jax.sharding.get_abstract_mesh()
-    batch = _sharding_axes("batch")
-    heads = _sharding_axes("kv_heads")
+    batch = get_auto_axes("batch")
+    heads = get_auto_axes("kv_heads")
     known = {*batch, *heads, STAGE, *mesh.manual_axes}
     return (
         not mesh.empty
@@ -86,18 +86,10 @@ def _backward(attend, varying, vjp, dout):
 _attend_sharded.defvjp(_forward, _backward)
 
 
-def _sharding_axes(name: str) -> tuple[str, ...]:
-    """Returns the mesh axes of a logical axis that exist and are not manual."""
-    axes = RULES[name]
-    automatic = jax.sharding.get_abstract_mesh().auto_axes
-    axes = (axes,) if isinstance(axes, str) else axes
-    return tuple(axis for axis in axes if axis in automatic)
-
-
 def _specs() -> tuple[PartitionSpec, PartitionSpec, PartitionSpec]:
     """Returns the specs of [b, t, h, e], of [b, t], and of one array per device."""
-    batch = _sharding_axes("batch")
-    heads = _sharding_axes("kv_heads")
+    batch = get_auto_axes("batch")
+    heads = get_auto_axes("kv_heads")
     return (
         PartitionSpec(batch or None, None, heads or None),
         PartitionSpec(batch or None),

@@ -129,12 +129,10 @@ CLUSTERS = (
 
 def detect_cluster(env: Env) -> Cluster:
     """Returns the cluster that started this process."""
-    matches = (
-        candidate
-        for candidate in CLUSTERS
-        if any(name in env for name in candidate.variables)
-    )
-    return next(matches, CLUSTERS[-1])
+    for cluster in CLUSTERS:
+        if any(name in env for name in cluster.variables):
+            return cluster
+    return CLUSTERS[-1]
 
 
 def _count_gpus_per_task(env: Env) -> int:

@@ -227,11 +227,7 @@ def shard_map_over_mesh(
     def add_replica_axis(specs):
         if not independent_replicas:
             return specs
-        return jax.tree.map(
-            lambda s: PartitionSpec("replica", *s),
-            specs,
-            is_leaf=lambda s: isinstance(s, PartitionSpec),
-        )
+        return jax.tree.map(lambda s: PartitionSpec("replica", *s), specs)
 
     def per_device(params, *shared):
         if not independent_replicas:

@@ -43,19 +43,18 @@ def get_target_platform() -> str:
     return jax.default_backend() if device is None else device.platform
 
 
-def _auto_axis_sizes() -> dict[str, int]:
-    """Returns the sizes of the mesh axes that XLA's partitioner controls."""
-    mesh = jax.sharding.get_abstract_mesh()
-    kinds = zip(mesh.axis_names, mesh.axis_types, strict=True)
-    return {name: mesh.shape[name] for name, kind in kinds if kind == AxisType.Auto}
+def get_auto_axes(name: str | None) -> tuple[str, ...]:
+    """Returns those mesh axes of a logical axis that XLA's partitioner controls."""
+    automatic = jax.sharding.get_abstract_mesh().auto_axes
+    axes = RULES.get(name or "") or ()
+    axes = (axes,) if isinstance(axes, str) else axes
+    return tuple(axis for axis in axes if axis in automatic)
 
 
 def count_shards(name: str, size: int) -> int:
     """Returns the number of shards that `constrain` gives a dimension."""
-    axes = RULES[name]
-    automatic = _auto_axis_sizes()
-    axes = (axes,) if isinstance(axes, str) else axes
-    return math.gcd(size, math.prod(automatic.get(axis, 1) for axis in axes))
+    sizes = jax.sharding.get_abstract_mesh().shape
+    return math.gcd(size, math.prod(sizes[axis] for axis in get_auto_axes(name)))
 
 
 def lookup_aborts_partitioner(*table_names: str | None) -> bool:
@@ -66,9 +65,10 @@ def lookup_aborts_partitioner(*table_names: str | None) -> bool:
     as `replica`, an all-reduce in the inner step fails a check: for some
     gathers in jax 0.10.2, and in 0.12.1 for scatters too.
     """
-    if not jax.sharding.get_abstract_mesh().manual_axes:
+    mesh = jax.sharding.get_abstract_mesh()
+    if not mesh.manual_axes:
         return False
-    sharded = {axis for axis, size in _auto_axis_sizes().items() if size > 1}
+    sharded = {axis for axis in mesh.auto_axes if mesh.shape[axis] > 1}
     batch_axes = sharded.intersection(RULES["batch"])
     table_axes = sharded.intersection(partition_spec(table_names))
     return bool(batch_axes and table_axes) and len(sharded) > 1
@@ -80,15 +80,9 @@ def constrain(x: jax.Array, *names: str | None) -> jax.Array:
     It does nothing outside `jax.set_mesh`, and ignores the manual axes of an enclosing
     `shard_map`.
     """
-    automatic = _auto_axis_sizes()
-    if not automatic:
+    if not jax.sharding.get_abstract_mesh().auto_axes:
         return x
-
-    def keep(axes):
-        axes = (axes,) if isinstance(axes, str) else axes or ()
-        return tuple(axis for axis in axes if axis in automatic) or None
-
-    spec = PartitionSpec(*map(keep, partition_spec(names)))
+    spec = PartitionSpec(*(get_auto_axes(name) or None for name in names))
     return jax.lax.with_sharding_constraint(x, spec)
 
 

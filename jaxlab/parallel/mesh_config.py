@@ -67,9 +67,7 @@ def resolve_mesh(shape: MeshShape, devices: int) -> MeshShape:
             f"mesh.{name} is {sizes[name]}; axes must be at least 1, and only one "
             "may be -1 (all remaining devices)"
         )
-    fixed = 1
-    for size in sizes.values():
-        fixed *= 1 if size == -1 else size
+    fixed = count_devices(shape)
     if devices % fixed or (not free and fixed != devices):
         axes = ", ".join(f"{k} {v}" for k, v in sizes.items() if v != 1)
         raise ConfigError(

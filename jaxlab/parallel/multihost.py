@@ -10,6 +10,7 @@ from typing import Any
 
 import jax
 import numpy as np
+from jax.experimental import multihost_utils
 
 from jaxlab.errors import CheckpointError, UserError
 
@@ -48,26 +49,18 @@ def broadcast_bytes(data: bytes, source: int = 0) -> bytes:
     """
     if jax.process_count() == 1:
         return data
-    from jax.experimental import multihost_utils
-
     is_source = jax.process_index() == source
 
-    def broadcast(array: np.ndarray) -> bytes:
+    def broadcast(part: bytes, size: int) -> bytes:
+        array = np.frombuffer(part[:size].ljust(size, b"\0"), np.uint8)
         result = multihost_utils.broadcast_one_to_all(array, is_source)
         return np.asarray(result).tobytes()
 
     data = len(data).to_bytes(8, "little") + data
-    first = np.zeros(FIRST_ROUND_BYTES, np.uint8)  # all processes must know the size
-    first[: len(data)] = np.frombuffer(data[:FIRST_ROUND_BYTES], np.uint8)
-    received = broadcast(first)
+    received = broadcast(data, FIRST_ROUND_BYTES)  # all processes must know the size
     size = int.from_bytes(received[:8], "little")
-    if size + 8 > FIRST_ROUND_BYTES:
-        rest = np.zeros(next_power_of_two(size + 8 - FIRST_ROUND_BYTES), np.uint8)
-        if is_source:
-            rest[: len(data) - FIRST_ROUND_BYTES] = np.frombuffer(
-                data[FIRST_ROUND_BYTES:], np.uint8
-            )
-        received += broadcast(rest)
+    if (missing := size + 8 - FIRST_ROUND_BYTES) > 0:
+        received += broadcast(data[FIRST_ROUND_BYTES:], next_power_of_two(missing))
     return received[8 : 8 + size]
 
 
@@ -75,8 +68,6 @@ def all_gather_text(text: str) -> list[str]:
     """Returns every process's string, on all processes."""
     if jax.process_count() == 1:
         return [text]
-    from jax.experimental import multihost_utils
-
     data = np.frombuffer(text.encode(), np.uint8)
     sizes = np.asarray(multihost_utils.process_allgather(np.int32(data.size)))
     padded = np.zeros(next_power_of_two(int(sizes.max())), np.uint8)
@@ -92,8 +83,6 @@ def on_all_processes(ok: bool) -> bool:
     """Returns whether `ok` is true on every process."""
     if jax.process_count() == 1:
         return ok
-    from jax.experimental import multihost_utils
-
     return bool(np.all(multihost_utils.process_allgather(np.array(ok))))
 
 

@@ -49,9 +49,15 @@ class LocalSGD(DataParallel):
         return bypass_frozen(optim.replicate)(state, axis_size=self.outer["axis_size"])
 
     def replicate_shardings(self, shardings: State) -> State:
-        return bypass_frozen(add_replica_axis)(
-            shardings, self.mesh, self.outer["axis_size"]
-        )
+        # The new axis is replicated if the mesh axis does not divide the number of
+        # replicas, as with another run's checkpoint.
+        axis = AXIS if self.outer["axis_size"] % self.mesh.shape[AXIS] == 0 else None
+
+        def add_axis(sharding: NamedSharding) -> NamedSharding:
+            return NamedSharding(self.mesh, PartitionSpec(axis, *sharding.spec))
+
+        add_axes = partial(optim.map_replicas, add_axis, lambda shared: shared)
+        return bypass_frozen(add_axes)(shardings)
 
     def resize(self, state: State, count: int) -> State:
         return bypass_frozen(optim.resize)(state, axis_size=count)
@@ -69,13 +75,16 @@ class LocalSGD(DataParallel):
         if manual:
             # `gradient` is one flat shard_map over the mesh. They cannot be nested, so
             # the update gets its own.
-            update = map_update(apply, shapes, self.mesh)
+            def per_replica(state: State, results: Any) -> Any:
+                return apply(state, *jax.tree.map(lambda x: x[0], results))
+
+            update = _map_replicas(per_replica, shapes, self.mesh, PartitionSpec(AXIS))
 
             def manual_step(
                 state: State, batch: Batch
             ) -> tuple[State, dict[str, jax.Array]]:
                 frozen = () if state.frozen is None else (state.frozen,)
-                return update(state, *gradient(state.params, batch, *frozen))
+                return update(state, gradient(state.params, batch, *frozen))
 
             return manual_step
 
@@ -87,7 +96,7 @@ class LocalSGD(DataParallel):
             frozen = () if state.frozen is None else (state.frozen,)
             return apply(state, *routed(state.params, batch, *frozen))
 
-        return map_step(step, shapes, self.mesh)
+        return _map_replicas(step, shapes, self.mesh, PartitionSpec(None, AXIS))
 
     def apply_gradient(
         self, state: State, *args: Any, **options: Any
@@ -117,7 +126,22 @@ class LocalSGD(DataParallel):
         return jax.jit(optim.mean_params, out_shardings=shardings)
 
     def make_replica_eval(self, evaluate: EvalFn) -> EvalFn:
-        return jax.jit(map_evaluation(evaluate, self.mesh))
+        """Scores each replica on the full batch: `(params, batch, frozen) -> sums`."""
+
+        def per_replica(params, batch, frozen):
+            # A scan over layers needs its input to vary like its output.
+            frozen = collectives.mark_varying(frozen, (AXIS,))
+            params = merge_params(jax.tree.map(lambda x: x[0], params), frozen)
+            return jax.tree.map(lambda x: x[None], evaluate(params, batch))
+
+        mapped = jax.shard_map(
+            per_replica,
+            mesh=self.mesh,
+            in_specs=(PartitionSpec(AXIS), PartitionSpec(), PartitionSpec()),
+            out_specs=PartitionSpec(AXIS),
+            axis_names={AXIS},
+        )
+        return jax.jit(mapped)
 
     def step_metrics(
         self, shapes: State, step: int, values: dict[str, np.ndarray]
@@ -128,7 +152,15 @@ class LocalSGD(DataParallel):
         return metrics
 
     def eval_metrics(self, sums: list[Any]) -> dict[str, float]:
-        return evaluation_metrics(sums)
+        """Returns the replicas' mean, minimum and maximum loss, from per-batch sums."""
+        local = [to_host(dict(nll=nll, count=count)) for nll, count, *_ in sums]
+        nll = np.sum([x["nll"] for x in local], axis=0, dtype=np.float64)
+        losses = nll / np.sum([x["count"] for x in local], axis=0, dtype=np.float64)
+        return {
+            "noloco/eval_loss_mean": float(losses.mean()),
+            "noloco/eval_loss_min": float(losses.min()),
+            "noloco/eval_loss_max": float(losses.max()),
+        }
 
 
 def add_drift_correction(
@@ -189,45 +221,12 @@ def _make_route(outer: dict[str, Any], routing: str, state: optim.NoLoCoState) -
     return partial(permute, index=row, table_rn=table_rn, axis_name=AXIS)
 
 
-def add_replica_axis(shardings: chex.ArrayTree, mesh: Mesh, replicas: int) -> Any:
-    """Adds the leading replica axis to the shardings of one replica's state.
-
-    It is sharded along `replica`, or replicated if that mesh axis does not divide the
-    number of replicas, as with another run's checkpoint.
-    """
-    axis = AXIS if replicas % mesh.shape[AXIS] == 0 else None
-    return optim.map_replicas(
-        lambda s: NamedSharding(mesh, PartitionSpec(axis, *s.spec)),
-        lambda s: s,
-        shardings,
-    )
-
-
-def map_step(step: StepFn, state: State, mesh: Mesh) -> StepFn:
-    """Maps one replica's `train_step` over the replicas, each with its own examples.
-
-    `step` must have an `exchange`, and `state` has the shapes of all replicas' state.
-    The `replica` axis is manual; XLA's partitioner handles the others.
-    """
-    return _map_replicas(step, state, mesh, PartitionSpec(None, AXIS))
-
-
-def map_update(
-    update: Callable[..., Any], state: State, mesh: Mesh
-) -> Callable[..., Any]:
-    """Maps `apply_gradient` over the replicas, as `map_step` maps a train step."""
-
-    def per_replica(state, inputs):
-        return update(state, *jax.tree.map(lambda x: x[0], inputs))
-
-    mapped = _map_replicas(per_replica, state, mesh, PartitionSpec(AXIS))
-    return lambda state, gradient, loss, *counts: mapped(
-        state, (gradient, loss, *counts)
-    )
-
-
 def _map_replicas(step, state, mesh, spec):
-    """Maps `(state, inputs) -> (state, metrics)`, with `inputs` sharded by `spec`."""
+    """Maps one replica's `(state, inputs) -> (state, metrics)` over the replicas.
+
+    `state` has the shapes of all replicas' state, and `spec` shards `inputs`. The
+    `replica` axis is manual; XLA's partitioner handles the others.
+    """
     specs = optim.replica_specs(with_frozen(state, None), AXIS)
 
     def per_replica(state, frozen, inputs):
@@ -252,24 +251,6 @@ def _map_replicas(step, state, mesh, spec):
         return with_frozen(new, state.frozen), metrics
 
     return all_replicas
-
-
-def map_evaluation(evaluate: EvalFn, mesh: Mesh) -> EvalFn:
-    """Evaluates every replica on the full batch: `(params, batch, frozen) -> sums`."""
-
-    def per_replica(params, batch, frozen):
-        # A scan over layers needs its input to vary like its output.
-        frozen = collectives.mark_varying(frozen, (AXIS,))
-        params = merge_params(jax.tree.map(lambda x: x[0], params), frozen)
-        return jax.tree.map(lambda x: x[None], evaluate(params, batch))
-
-    return jax.shard_map(
-        per_replica,
-        mesh=mesh,
-        in_specs=(PartitionSpec(AXIS), PartitionSpec(), PartitionSpec()),
-        out_specs=PartitionSpec(AXIS),
-        axis_names={AXIS},
-    )
 
 
 def exchange_metrics(
@@ -320,16 +301,4 @@ def replica_metrics(values: dict[str, np.ndarray], sent: int) -> dict[str, float
         "noloco/bytes": float(sent),
         "noloco/loss_min": float(np.min(losses)),
         "noloco/loss_max": float(np.max(losses)),
-    }
-
-
-def evaluation_metrics(sums: list[tuple[Any, ...]]) -> dict[str, float]:
-    """Returns the replicas' mean, minimum and maximum loss, from per-batch sums."""
-    local = [to_host(dict(nll=nll, count=count)) for nll, count, *_ in sums]
-    nll = np.sum([x["nll"] for x in local], axis=0, dtype=np.float64)
-    losses = nll / np.sum([x["count"] for x in local], axis=0, dtype=np.float64)
-    return {
-        "noloco/eval_loss_mean": float(losses.mean()),
-        "noloco/eval_loss_min": float(losses.min()),
-        "noloco/eval_loss_max": float(losses.max()),
     }

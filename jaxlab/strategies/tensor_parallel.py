@@ -15,7 +15,7 @@ import optax
 from jax.sharding import Mesh, PartitionSpec
 
 from jaxlab.core import lora
-from jaxlab.core.model import DPO_BETA, Apply, Model
+from jaxlab.core.model import Apply, Model
 from jaxlab.core.param_types import merge_params
 from jaxlab.core.step import Gradient, mean_gradient
 from jaxlab.errors import ConfigError
@@ -46,13 +46,11 @@ def build_manual_gradient(
     *,
     rows: int,
     length: int,
-    z_loss: float,
     replicas_apart: bool,
     with_counts: bool = False,
     tuning: lora.TuningPlan | None = None,
     frozen: chex.ArrayTree | None = None,
-    balance_loss: float | None = None,
-    dpo_beta: float = DPO_BETA,
+    **options: Any,
 ) -> ManualGradient:
     """Builds `mean_gradient` with manual collectives.
 
@@ -63,14 +61,13 @@ def build_manual_gradient(
         mesh: the run's mesh.
         rows: sequences in a micro-batch.
         length: the sequence length.
-        z_loss: see `mean_gradient`.
         replicas_apart: replicas train independently, so weights, gradient and loss have
             a leading replica axis.
         with_counts: see `mean_gradient`.
         tuning: the roles of the weights; None: all are trained.
         frozen: shapes of the weights that `tuning` freezes, if any.
-        balance_loss: see `mean_gradient`; `model` is then a `Model.routed`.
-        dpo_beta: see `mean_gradient`.
+        options: further keywords of `mean_gradient`; with `balance_loss`, `model` is a
+            `Model.routed`.
 
     Raises:
         ConfigError: the model does not support manual collectives.
@@ -113,11 +110,9 @@ def build_manual_gradient(
     gradient = partial(
         mean_gradient,
         apply=apply_variables,
-        z_loss=z_loss,
         row_axes=collectives.get_batch_axes(replicas_apart),
         with_counts=with_counts,
-        balance_loss=balance_loss,
-        dpo_beta=dpo_beta,
+        **options,
     )
     results = (specs, *[PartitionSpec()] * (2 if with_counts else 1))
     sharded = collectives.shard_map_over_mesh(

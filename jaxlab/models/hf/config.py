@@ -108,9 +108,7 @@ def from_hf_config(values: dict, path: AnyPath) -> GPT:
     extra = {field: values[field] for field in architecture.fields}
     for field, supported in _FIXED_FIELDS.items():
         if field not in extra and values.get(field) not in (supported, None):
-            raise UserError(
-                f"{path}: {field} {format_value(values[field])} is not supported"
-            )
+            raise unsupported(path, field, values[field])
     integer = partial(read_integer, values, path)
     number = partial(read_float, values, path)
     width = integer("hidden_size")
@@ -118,9 +116,7 @@ def from_hf_config(values: dict, path: AnyPath) -> GPT:
     field = "hidden_activation" if "hidden_activation" in extra else "hidden_act"
     activation = _ACTIVATIONS.get(values.get(field) or "silu")
     if activation is None:
-        raise UserError(
-            f"{path}: {field} {format_value(values[field])} is not supported"
-        )
+        raise unsupported(path, field, values[field])
     tied = values.get("tie_word_embeddings") or False
     if not isinstance(tied, bool):
         raise UserError(
@@ -218,9 +214,7 @@ def _parse_attention(
             or len(types) != layers
             or {*types} - {*kind_by_type}
         ):
-            raise UserError(
-                f"{path}: layer_types {format_value(types)} is not supported"
-            )
+            raise unsupported(path, "layer_types", types)
         kinds = [kind_by_type[name] for name in types]
     if types is None or "layer_types" not in extra:
         # Gemma has full attention in every n-th layer, Qwen in the first layers.
@@ -331,6 +325,11 @@ def read_float(
         if 0 < value < math.inf:
             return float(value)
     raise UserError(f"{path}: {field} is {format_value(value)}, not a positive number")
+
+
+def unsupported(path: AnyPath, field: str, value: object) -> UserError:
+    """Returns the error for a value in config.json that jaxlab cannot follow."""
+    return UserError(f"{path}: {field} {format_value(value)} is not supported")
 
 
 def format_value(value: object) -> str:

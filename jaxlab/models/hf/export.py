@@ -106,24 +106,16 @@ def write_model(
 def write_tokenizer(
     target: Path, tokenizer: Tokenizer, generation: Mapping[str, Any]
 ) -> None:
-    """Writes the tokenizer, and generation_config.json with its stop tokens."""
+    """Writes the tokenizer, and generation_config.json with EOS and a turn's end."""
     to_hf_tokenizer(tokenizer).save(target / "tokenizer.json")
-    generation = _generation_config(tokenizer, generation)
-    write_json(target / "generation_config.json", generation)
-
-
-def _generation_config(
-    tokenizer: Tokenizer, extra: Mapping[str, Any]
-) -> dict[str, Any]:
-    """Returns generation_config.json; both EOS and end-of-turn are stop tokens."""
-    stop_ids = list_stop_ids(tokenizer, get_eos_ids(extra))
+    stop_ids = list_stop_ids(tokenizer, get_eos_ids(generation))
     pad = special_id(tokenizer, "pad")
-    return {
-        **extra,
+    token_ids = {
         "bos_token_id": special_id(tokenizer, "bos"),
         "eos_token_id": stop_ids if len(stop_ids) > 1 else stop_ids[0],
         "pad_token_id": tokenizer.eos if pad is None else pad,
     }
+    write_json(target / "generation_config.json", {**generation, **token_ids})
 
 
 @contextlib.contextmanager
@@ -153,9 +145,8 @@ def atomic_folder(folder: str | AnyPath) -> Iterator[Path]:
                 with open(path, "rb") as file:
                     os.fsync(file.fileno())
             os.replace(temporary, folder)
-        except BaseException:
+        finally:
             shutil.rmtree(temporary, ignore_errors=True)
-            raise
     except OSError as error:
         raise UserError(f"cannot write {folder}: {error.strerror}") from error
 
@@ -215,21 +206,17 @@ def write_safetensors(
         shards[-1].append((name, fetch))
         total = total + bytes_
         size = size + bytes_
-    names = ["model.safetensors"]
-    if len(shards) > 1:
-        names = [
-            f"model-{i + 1:05}-of-{len(shards):05}.safetensors"
-            for i in range(len(shards))
-        ]
-    for file, shard in zip(names, shards, strict=True):
+    weight_map = {}
+    for number, shard in enumerate(shards, 1):
+        part = f"-{number:05}-of-{len(shards):05}" if len(shards) > 1 else ""
+        file = f"model{part}.safetensors"
         arrays = {name: fetch() for name, fetch in shard}
+        weight_map |= dict.fromkeys(arrays, file)
         try:
             save_file(arrays, folder / file, metadata={"format": "pt"})
         except SafetensorError as error:
             raise UserError(f"cannot write {folder / file}: {error}") from error
     if len(shards) > 1:
-        files = zip(names, shards, strict=True)
-        weight_map = {name: file for file, shard in files for name, _ in shard}
         index = {"metadata": {"total_size": total}, "weight_map": weight_map}
         write_json(folder / "model.safetensors.index.json", index)
 

@@ -279,9 +279,10 @@ def open_tensors(
 def list_weight_files(folder: AnyPath) -> list[str]:
     """Returns the names of a checkpoint's .safetensors files."""
     index = folder / "model.safetensors.index.json"
-    if (folder / "model.safetensors").exists() or not index.exists():
-        _require_safetensors(folder)
+    if (folder / "model.safetensors").exists():
         return ["model.safetensors"]
+    if not index.exists():
+        raise _explain_no_safetensors(folder)
     names = read_json_object(index).get("weight_map")
     if not isinstance(names, dict) or not names:
         raise UserError(f"{index} has no weight_map")
@@ -295,17 +296,15 @@ def list_weight_files(folder: AnyPath) -> list[str]:
     return sorted(set(names.values()))
 
 
-def _require_safetensors(folder: AnyPath) -> None:
-    if (folder / "model.safetensors").exists():
-        return
+def _explain_no_safetensors(folder: AnyPath) -> UserError:
     patterns = ("*.bin", "*.pt", "*.pth", "*.ckpt")
     pickled = sorted(p.name for pattern in patterns for p in folder.glob(pattern))
     if pickled:
-        raise UserError(
+        return UserError(
             f"{folder} has its weights in {pickled[0]}, a pickle, which can run any "
             f"code when read; if you trust it, {_CONVERSION}"
         )
-    raise UserError(f"{folder} has no model.safetensors; {_CONVERSION}")
+    return UserError(f"{folder} has no model.safetensors; {_CONVERSION}")
 
 
 def _drop_tied_head(folder: AnyPath, tensors: dict, model: GPT) -> None:

@@ -28,7 +28,7 @@ from jaxlab.models.hf.weight_map import (
     text_tensor_name,
 )
 from jaxlab.models.vlm import idefics3, vision_encoder
-from jaxlab.models.vlm.hf_config import load_config, to_json, vision_module_names
+from jaxlab.models.vlm.hf_config import get_module_name, load_config, to_json
 from jaxlab.models.vlm.image_processing import ImageConfig, write_image_config
 from jaxlab.models.vlm.model import VisionGPT
 from jaxlab.models.vlm.vision_encoder import VisionSizes
@@ -204,25 +204,15 @@ def _vision_tensor_name(name: str) -> str | None:
 
 def _vision_mapping(path: KeyPath, model: VisionSizes) -> TensorMapping:
     """Returns the tensor of a parameter of the vision encoder."""
-    if model.siglip:
-        return idefics3.get_vision_mapping(path, model)
     first, *rest = (key.key for key in path)
-    kind, _, index = first.partition("_")
-    names = vision_module_names(model)
-    if kind == "layer":
-        name = f"blocks.{index}.{names[f'layer/{rest[0]}']}"
-    elif kind == "deep":
-        name = f"deepstack_merger_list.{index}.{names[f'merger/{rest[0]}']}"
-    elif kind == "merger":
-        name = f"merger.{names[f'merger/{rest[0]}']}"
+    if model.siglip:
+        module = idefics3.get_module_name(first, rest)
+        shape = (model.width, 3, model.patch, model.patch)
     else:
-        name = names[first]
+        module = f"visual.{get_module_name(first, rest, model)}"
+        shape = (model.width, 3, model.frames, model.patch, model.patch)
     suffix = "bias" if rest[-1:] == ["bias"] else "weight"
     is_kernel = rest[-1:] == ["kernel"]
-    shape = (model.width, 3, model.frames, model.patch, model.patch)
-    return TensorMapping(
-        np.array(f"model.visual.{name}.{suffix}", object),
-        is_kernel,
-        0.0,
-        shape if is_kernel and first == "patches" else (),
-    )
+    is_convolution = is_kernel and first == "patches"
+    names = np.array(f"model.{module}.{suffix}", object)
+    return TensorMapping(names, is_kernel, 0.0, shape if is_convolution else ())

@@ -18,6 +18,7 @@ from jaxlab.models.hf.config import (
     read_json_object,
     read_section,
     to_hf_config,
+    unsupported,
 )
 from jaxlab.models.vlm import idefics3
 from jaxlab.models.vlm.model import VisionGPT
@@ -104,14 +105,22 @@ VLM_ARCHITECTURES = {
 }
 
 
-def vision_module_names(model: VisionSizes) -> dict[str, str]:
-    """Returns the module name mapping of a vision encoder's architecture."""
+def get_module_name(first: str, rest: list[str], model: VisionSizes) -> str:
+    """Returns the module of the parameter of Qwen's vision encoder with these keys."""
     default = VisionSizes.activation
-    return next(
+    names = next(
         architecture.names
         for architecture in VLM_ARCHITECTURES.values()
         if architecture.vision.get("activation", default) == model.activation
     )
+    kind, _, index = first.partition("_")
+    if kind == "layer":
+        return f"blocks.{index}.{names[f'layer/{rest[0]}']}"
+    if kind == "deep":
+        return f"deepstack_merger_list.{index}.{names[f'merger/{rest[0]}']}"
+    if kind == "merger":
+        return f"merger.{names[f'merger/{rest[0]}']}"
+    return names[first]
 
 
 # `VisionSizes` field -> vision_config field.
@@ -159,9 +168,9 @@ def _parse_config(values: dict[str, Any], path: AnyPath) -> VisionGPT:
     interleaved = name.startswith("Qwen3")
     covers_head = interleaved or 2 * sum(sections) == text.head_dim
     if len(sections) != 3 or not covers_head:
-        raise _unsupported(path, "mrope_section", [*sections])
+        raise unsupported(path, "mrope_section", [*sections])
     if not interleaved and text.head_dim != text.width / text.heads:
-        raise _unsupported(path, "head_dim", text.head_dim)
+        raise unsupported(path, "head_dim", text.head_dim)
     vision_config = read_section(values, path, "vision_config")
     sizes = _parse_vision_config(architecture, vision_config, path)
     if sizes.out != text.width or len(sizes.deep) > text.layers:
@@ -211,7 +220,7 @@ def _parse_vision_config(
         "rope_parameters": rope.get("rope_type", "axial") in ("axial", "default"),
     }.items():
         if not supported:
-            raise _unsupported(path, field, values[field])
+            raise unsupported(path, field, values[field])
     return sizes
 
 
@@ -221,11 +230,7 @@ def _read_integers(
     value = values[field]
     if isinstance(value, list) and all(type(x) is int for x in value):
         return tuple(value)
-    raise _unsupported(path, field, value)
-
-
-def _unsupported(path: AnyPath, field: str, value: object) -> UserError:
-    return UserError(f"{path}: {field} {format_value(value)} is not supported")
+    raise unsupported(path, field, value)
 
 
 def to_json(model: VisionGPT, dtype: str, context: int) -> dict[str, Any]:
@@ -258,17 +263,10 @@ def _config_for_architecture(
     model: VisionGPT, name: str, architecture: VLMArchitecture, language: dict[str, Any]
 ) -> dict[str, Any]:
     """Expresses `model` as closely as the given architecture can."""
-    vision = {
-        **{
-            field: getattr(model.vision, attribute)
-            for attribute, field in _INTEGER_FIELDS.items()
-        },
-        **{
-            field: [*getattr(model.vision, attribute)]
-            for attribute, field in _LIST_FIELDS.items()
-        },
-        "num_position_embeddings": model.vision.places**2,
-    }
+    sizes = vars(model.vision)
+    vision = {field: sizes[name] for name, field in _INTEGER_FIELDS.items()}
+    vision |= {field: list(sizes[name]) for name, field in _LIST_FIELDS.items()}
+    vision["num_position_embeddings"] = model.vision.places**2
     rope = language["rope_scaling"] or {"rope_type": "default"}
     text = {k: v for k, v in language.items() if k != "architectures"}
     return {

@@ -2,18 +2,14 @@
 
 from typing import Any
 
-import numpy as np
-from jax.tree_util import KeyPath
-
 from jaxlab.errors import UserError
 from jaxlab.models.hf.config import (
-    format_value,
     from_hf_config,
     get_text_config,
     read_integer,
     read_section,
+    unsupported,
 )
-from jaxlab.models.hf.weight_map import TensorMapping
 from jaxlab.models.vlm.model import VisionGPT
 from jaxlab.models.vlm.vision_encoder import VisionSizes
 from jaxlab.storage import AnyPath
@@ -59,8 +55,7 @@ def parse_config(values: dict[str, Any], path: AnyPath) -> VisionGPT:
     vision = read_section(values, path, "vision_config")
     for field, supported in _FIXED_FIELDS.items():
         if vision.get(field) not in (supported, None):
-            value = format_value(vision[field])
-            raise UserError(f"{path}: {field} {value} is not supported")
+            raise unsupported(path, field, vision[field])
     fields: dict[str, Any] = {
         name: read_integer(vision, path, *x) for name, x in _INTEGER_FIELDS.items()
     }
@@ -101,15 +96,8 @@ def format_config(model: VisionGPT, language: dict[str, Any]) -> dict[str, Any]:
     }
 
 
-def get_vision_mapping(path: KeyPath, model: VisionSizes) -> TensorMapping:
-    """Returns the tensor of a parameter of the vision encoder."""
-    first, *rest = (key.key for key in path)
+def get_module_name(first: str, rest: list[str]) -> str:
+    """Returns the module of the vision encoder's parameter that has these keys."""
     if first.startswith("layer_"):
-        module = f"vision_model.encoder.layers.{first[6:]}.{_LAYER[rest[0]]}"
-    else:
-        module = _TOP_LEVEL[first]
-    name = f"model.{module}.{'bias' if rest[-1:] == ['bias'] else 'weight'}"
-    is_kernel = rest[-1:] == ["kernel"]
-    is_convolution = is_kernel and first == "patches"
-    shape = (model.width, 3, model.patch, model.patch) if is_convolution else ()
-    return TensorMapping(np.array(name, object), is_kernel, 0.0, shape)
+        return f"vision_model.encoder.layers.{first[6:]}.{_LAYER[rest[0]]}"
+    return _TOP_LEVEL[first]

@@ -183,16 +183,11 @@ def expand_image_tokens(
         )
 
     remaining = iter(tokens_per_image)
-    expanded_prompts = []
-    for ids in id_lists:
-        expanded = []
-        for token in ids:
-            if token == model.image_token:
-                expanded += [token] * next(remaining)
-            else:
-                expanded.append(token)
-        expanded_prompts.append(expanded)
-    return expanded_prompts
+
+    def expand(token: int) -> list[int]:
+        return [token] * next(remaining) if token == model.image_token else [token]
+
+    return [[x for token in ids for x in expand(token)] for ids in id_lists]
 
 
 _encode_jit = jax.jit(encode_images, static_argnames=("model", "grids"))
