@@ -297,13 +297,9 @@ def format_table(forms: dict[str, dict[str, Any]]) -> list[str]:
             return f"{value / 2**20:,.1f}"
         return f"{value:,}"
 
-    shown = {
-        title: [form[key] for form in forms.values()]
-        for key, title in ROW_TITLES.items()
-    }
-    lines = [f"{'':32}" + "".join(f"{name:>16}" for name in forms)]
+    lines = [_row("", list(forms))]
     for key, title in ROW_TITLES.items():
-        values = shown[title]
+        values = [form[key] for form in forms.values()]
         if key == "synchronous":
             lines.append(_row(title, [f"{sum(v.values())}" for v in values]))
             for kind in sorted({kind for v in values for kind in v}):

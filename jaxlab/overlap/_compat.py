@@ -30,7 +30,7 @@ import os
 import re
 import sys
 import warnings
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
 import jax
@@ -114,6 +114,11 @@ def _can_open_vjp() -> bool:
 def variables(atoms: Iterable[Atom]) -> list[Var]:
     """Returns the atoms that are not literals."""
     return [a for a in atoms if not isinstance(a, Literal)]
+
+
+def substitute(atoms: Iterable[Atom], replacements: dict[Any, Atom]) -> list[Atom]:
+    """Returns the atoms with some variables replaced; literals are not hashable."""
+    return [a if isinstance(a, Literal) else replacements.get(a, a) for a in atoms]
 
 
 def open_jaxpr(jaxpr: AnyJaxpr) -> tuple[Jaxpr, list[Any]]:
@@ -236,12 +241,18 @@ def subjaxprs(eqn: JaxprEqn) -> list[Jaxpr]:
     return [open_jaxpr(v)[0] for v in jaxprs]
 
 
+def has_primitive(eqns: Iterable[JaxprEqn], names: Container[str]) -> bool:
+    """Returns whether equations have one of these primitives, at any depth."""
+    return any(
+        e.primitive.name in names
+        or any(has_primitive(body.eqns, names) for body in subjaxprs(e))
+        for e in eqns
+    )
+
+
 def has_matmul(jaxpr: Jaxpr) -> bool:
     """Returns whether a jaxpr contains a `dot_general` at any depth."""
-    return any(
-        e.primitive.name == "dot_general" or any(map(has_matmul, subjaxprs(e)))
-        for e in jaxpr.eqns
-    )
+    return has_primitive(jaxpr.eqns, ["dot_general"])
 
 
 JITS = ("jit", "pjit", "closed_call", "eval_jaxpr")

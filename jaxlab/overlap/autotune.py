@@ -214,15 +214,12 @@ def _make_workload(
     args: tuple[Any, ...], select: Callable[[Any], Any] | None
 ) -> Workload:
     def copy_if_donated(x: Any, is_donated: Any) -> Any:
-        return _copy(x) if is_donated else x
+        return jnp.copy(x) if is_donated and isinstance(x, jax.Array) else x
 
     def make_args(donated: Any) -> tuple[Any, ...]:
         return jax.tree.map(copy_if_donated, args, donated)
 
-    def select_all(outputs: Any) -> Any:
-        return outputs
-
-    return Workload(args, make_args, select or select_all)
+    return Workload(args, make_args, select) if select else Workload(args, make_args)
 
 
 def _discard(text: str) -> None:
@@ -251,11 +248,6 @@ def list_candidates(
     if device.platform == "gpu" and jax.local_device_count() > 1:
         candidates["ring-memcpy"] = saved, merge_options(COPY_ENGINES, own or {})
     return candidates
-
-
-def _copy(x: Any) -> Any:
-    """Returns an argument that can be donated in place of `x`."""
-    return jnp.copy(x) if isinstance(x, jax.Array) else x
 
 
 def _identify(name: str, candidate: Candidate, args: tuple[Any, ...]) -> str:

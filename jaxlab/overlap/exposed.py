@@ -280,19 +280,19 @@ class _Dataflow:
 
     def is_matmul_result(self, name: str) -> bool:
         """Returns whether a value is a matmul's result, or a sum with one."""
-        return any(map(self._is_matmul, self._find_sources(name, also={"add"})))
+        return any(map(self._is_matmul, self._find_sources(name, "add")))
 
     def is_ring_result(self, name: str) -> bool:
         """Returns whether a ring computes a value."""
-        sources = self._find_sources(name, also=set())
+        sources = self._find_sources(name)
         return any(RING_NAME in source.attributes for source in sources)
 
     def is_argument(self, name: str) -> bool:
         """Returns whether a value is a part of its computation's arguments."""
-        sources = self._find_sources(name, also=set())
+        sources = self._find_sources(name)
         return all(self._moves_data(source) for source in sources)
 
-    def _find_sources(self, name: str, also: set[str]) -> list[Instruction]:
+    def _find_sources(self, name: str, *also: str) -> list[Instruction]:
         """Returns the instructions that a value is moved from, or through."""
         sources = {}
         todo = [name]
@@ -301,7 +301,7 @@ class _Dataflow:
             if inst is None or inst.name in sources or _is_scalar(inst):
                 continue
             sources[inst.name] = inst
-            if self._moves_data(inst, frozenset(also)):
+            if self._moves_data(inst, *also):
                 todo += inst.operands
         return list(sources.values())
 
@@ -309,13 +309,11 @@ class _Dataflow:
         is_control_flow = inst.op in ("while", "conditional")
         return not is_control_flow and schedule.has_matmul(self.module, inst)
 
-    def _moves_data(
-        self, inst: Instruction, also: frozenset[str] = frozenset()
-    ) -> bool:
+    def _moves_data(self, inst: Instruction, *also: str) -> bool:
         steps = [inst]
         if inst.op == "fusion":  # its scalars are the indices of slices
             steps = [i for _, i in self.module.walk(inst) if not _is_scalar(i)]
-        return all(step.op in DATA_MOVEMENT | also for step in steps)
+        return all(step.op in DATA_MOVEMENT.union(also) for step in steps)
 
 
 def _is_scalar(inst: Instruction) -> bool:

@@ -48,12 +48,8 @@ def inline_calls(jaxpr: Jaxpr, select: Callable[[JaxprEqn], bool]) -> Jaxpr:
 
     def copy(body: Jaxpr, env: dict[Any, Atom], call: JaxprEqn | None) -> list[Atom]:
         """Appends a body's equations; `call` is None for the outermost body."""
-
-        def read(atom: Atom) -> Atom:
-            return atom if isinstance(atom, Literal) else env.get(atom, atom)
-
         for original in body.eqns:
-            eqn: Any = original.replace(invars=list(map(read, original.invars)))
+            eqn: Any = original.replace(invars=_compat.substitute(original.invars, env))
             if call is not None:
                 eqn.source_info = _compat.nest_source_info(eqn, call)
             if _compat.is_hijax(eqn) and select(eqn):
@@ -65,7 +61,7 @@ def inline_calls(jaxpr: Jaxpr, select: Callable[[JaxprEqn], bool]) -> Jaxpr:
                 eqn.outvars = [type(v)(v.aval) for v in eqn.outvars]
                 env.update(zip(original.outvars, eqn.outvars, strict=True))
             eqns.append(eqn)
-        return list(map(read, body.outvars))
+        return _compat.substitute(body.outvars, env)
 
     def inline(call: JaxprEqn) -> list[Atom]:
         body, consts = _open_call(call)
@@ -118,13 +114,9 @@ def _merge_repeated(jaxpr: Jaxpr) -> Jaxpr:
     """
     first_results: dict[Hashable, Var] = {}
     replacements: dict[Atom, Atom] = {}
-
-    def read(atom: Atom) -> Atom:
-        return atom if isinstance(atom, Literal) else replacements.get(atom, atom)
-
     eqns = []
     for eqn in jaxpr.eqns:
-        operands = list(map(read, eqn.invars))
+        operands = _compat.substitute(eqn.invars, replacements)
         if eqn.primitive.name in _MERGED and _compat.variables(operands):
             (result,) = eqn.outvars
             values = [
@@ -142,7 +134,8 @@ def _merge_repeated(jaxpr: Jaxpr) -> Jaxpr:
             elif eqn.primitive.name == "reshard":
                 operands = [first]  # the types differ only in axes of size one
         eqns.append(eqn.replace(invars=operands))
-    return jaxpr.replace(eqns=eqns, outvars=list(map(read, jaxpr.outvars)))
+    outputs = _compat.substitute(jaxpr.outvars, replacements)
+    return jaxpr.replace(eqns=eqns, outvars=outputs)
 
 
 def _describe_params(eqn: JaxprEqn) -> list[Hashable]:

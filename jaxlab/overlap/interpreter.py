@@ -246,14 +246,7 @@ def _ring_inputs(jaxpr: Jaxpr, match: Match) -> list[Atom]:
 
 def has_collective(jaxpr: Jaxpr) -> bool:
     """Returns whether a jaxpr has an all-gather or a sum over devices at any depth."""
-    return any(
-        e.primitive.name in _COLLECTIVES
-        or any(map(has_collective, _compat.subjaxprs(e)))
-        for e in jaxpr.eqns
-    )
-
-
-_COLLECTIVES = frozenset({*matching.GATHERS, *matching.SUMS})
+    return _compat.has_primitive(jaxpr.eqns, matching.GATHERS + matching.SUMS)
 
 
 def _bind(eqn: JaxprEqn, args: list[Any], context: Context) -> list[Any]:

@@ -47,7 +47,7 @@ def find_jitted_call(jaxpr: Jaxpr, inputs: Sequence[Any]) -> JittedCall | None:
         return None
     calls = jaxpr.eqns
     if len(calls) > 1:
-        calls = [eqn for eqn in calls if _has_matmul(eqn)]
+        calls = [eqn for eqn in calls if _compat.has_primitive([eqn], ["dot_general"])]
     if len(calls) != 1 or "donated_invars" not in calls[0].params:
         return None
 
@@ -73,11 +73,6 @@ def find_jitted_call(jaxpr: Jaxpr, inputs: Sequence[Any]) -> JittedCall | None:
     except TypeError:
         return None
     return JittedCall(jaxpr, [*inputs, *scalars.values()], eqn, key)
-
-
-def _has_matmul(eqn: JaxprEqn) -> bool:
-    is_matmul = eqn.primitive.name == "dot_general"
-    return is_matmul or any(map(_compat.has_matmul, _compat.subjaxprs(eqn)))
 
 
 class Program(NamedTuple):

@@ -332,15 +332,11 @@ def _trace_plan(
     return sites, traced, options
 
 
-def _ignore(text: str) -> None:
-    """Discards a report."""
-
-
 def _transform(
     fn: Callable[..., Any],
     policy: Policy,
     record: Callable[[Site], None],
-    report_unchanged: Callable[[str], None] = _ignore,
+    report_unchanged: Callable[[str], None] = lambda reason: None,
     *,
     tuned_options: dict[str, Any] | None = None,
     known: dict[int, NamedSharding | None] | None = None,
@@ -351,7 +347,8 @@ def _transform(
         unbound = _transform(fn.func, policy, record, report_unchanged)
         return functools.partial(unbound, *fn.args, **fn.keywords)
     nestable, options = _compat.split_compiler_options(fn)
-    is_jax_jit = _compat.is_jitted(fn) and not _compat.is_nnx_jit(fn)
+    is_jitted = _compat.is_jitted(fn)
+    is_jax_jit = is_jitted and not _compat.is_nnx_jit(fn)
     is_input = jitted_call.select_inputs(fn)
     all_options = options | (tuned_options or {})
     runner = _Runner(policy, all_options, record, report_unchanged, known)
@@ -398,22 +395,19 @@ def _transform(
 
         return call
 
-    def call_jitted(
-        static: dispatch.StaticArgs, args: list[Any], kwargs: dict[str, Any]
-    ) -> Any:
-        bound = static.bind(fn)
-        if is_jax_jit:
-            return rewrite_once(static, bound, static.bind(nestable))(*args, **kwargs)
-        transform = functools.partial(rewrite_once, static)
-        return preserve_mutations(transform, bound)(*args, **kwargs)
-
-    is_jitted = _compat.is_jitted(fn)
-
     @functools.wraps(fn)
     def overlapped(*args: Any, **kwargs: Any) -> Any:
         is_eager_jit = is_jitted and _compat.is_eager()
         if is_eager_jit and (split := dispatch.split_static(fn, args, kwargs)):
-            return call_jitted(*split)
+            static, traced_args, traced_kwargs = split
+            bound = static.bind(fn)
+            if is_jax_jit:
+                call = rewrite_once(static, bound, static.bind(nestable))
+            else:
+                call = preserve_mutations(
+                    functools.partial(rewrite_once, static), bound
+                )
+            return call(*traced_args, **traced_kwargs)
         # `jax.jit` mutates no argument. But the tracers of a module have no shardings,
         # so `preserve_mutations` must then apply its annotations.
         leaves = jax.tree.leaves((args, kwargs)) if is_jax_jit else []

@@ -19,10 +19,10 @@ from jax import lax
 from jax.sharding import AxisType, Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from jaxlab.overlap import Policy, primitives, transform
+from jaxlab.overlap import Policy, primitives, sharding_rules, transform
 from jaxlab.overlap.policy import OVERLAPPED_FORMS
 from jaxlab.overlap.rewriting import rowwise
-from jaxlab.overlap.spmd import partitioner, sharding_rules
+from jaxlab.overlap.spmd import partitioner
 from tests.overlap.support.operations import ELEMENTWISE, OPERATIONS, STRUCTURAL
 from tests.overlap.support.programs import compiled
 
@@ -250,6 +250,19 @@ EXAMPLES = [
 COLLECTIVES = {"psum": jnp.add, "pmax": jnp.maximum}
 
 
+def local_params(eqn, shapes, out):
+    """Also adapts slices and gathers, whose rules only propagate shardings."""
+    params = sharding_rules.local_params(eqn, out)
+    name = eqn.primitive.name
+    if name == "dynamic_slice":
+        params["slice_sizes"] = out
+    elif name in ("slice", "gather"):
+        key = "limit_indices" if name == "slice" else "slice_sizes"
+        sizes = zip(params[key], eqn.invars[0].aval.shape, shapes[0], strict=True)
+        params[key] = tuple(local if n == full else n for n, full, local in sizes)
+    return params
+
+
 def evaluate_on_two_shards(eqn, rule, label, operands):
     """Evaluates an equation as two devices would, with one label sharded."""
     [out_labels] = rule.outs
@@ -261,7 +274,7 @@ def evaluate_on_two_shards(eqn, rule, label, operands):
             jnp.split(x, 2, labels.index(label))[device] if label in labels else x
             for x, labels in zip(operands, rule.ins, strict=True)
         ]
-        params = sharding_rules.local_params(eqn, [x.shape for x in shards], out_shape)
+        params = local_params(eqn, [x.shape for x in shards], out_shape)
         results.append(eqn.primitive.bind(*shards, **params))
     if label in out_labels:
         return jnp.concatenate(results, out_labels.index(label))
@@ -352,7 +365,7 @@ def test_operations_cover_each_rule_and_parameter():
                     obstacle := primitives.find_obstacle(eqn)
                 ):
                     assert not obstacle or "empty" in obstacle
-    rules = {*sharding_rules.RULES, *sharding_rules.ELEMENTWISE}
+    rules = {*sharding_rules.RULES, *primitives.ELEMENTWISE}
     rules |= {*rowwise.RULES, *rowwise.RESHAPES, *rowwise.ELEMENTWISE} - {"expand_dims"}
     # Programs and their gradients have the last two anyway.
     assert rules - {*values} <= {"dot_general", "add_any"}

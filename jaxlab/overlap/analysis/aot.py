@@ -23,22 +23,16 @@ from jaxlab.overlap._compat import (
 from jaxlab.system.device_specs import read_compute_capability
 
 # NVIDIA H100 SXM5 80 GB, from NVIDIA's data sheet and the limits of compute capability
-# 9.0 in the CUDA programming guide.
+# 9.0 in the CUDA programming guide. `GPUSpec` has the other properties.
 _H100 = {
-    "core_count": 132,
     "fpus_per_core": 128,
     "clock_rate_ghz": 1.98,
-    "memory_bandwidth": 3_352_320_000_000,
-    "device_memory_size": 80 * 2**30,
     "l2_cache_size": 50 * 2**20,
     "threads_per_warp": 32,
     "threads_per_block_limit": 1024,
-    "threads_per_core_limit": 2048,
     "registers_per_core_limit": 65536,
     "registers_per_block_limit": 65536,
     "shared_memory_per_block": 48 * 2**10,
-    "shared_memory_per_block_optin": 227 * 2**10,
-    "shared_memory_per_core": 228 * 2**10,
     "block_dim_limit_x": 2**31 - 1,
     "block_dim_limit_y": 65535,
     "block_dim_limit_z": 65535,
@@ -131,7 +125,7 @@ def _devices(target: str) -> list[Any]:
         options = {
             "topology_name": kind,
             "topology": f"{nodes or 1}x1x{gpus}",
-            "target_config": _gpu_description(_H100 | _to_fields(gpu), gpu),
+            "target_config": _gpu_description(gpu),
         }
     else:
         raise ValueError(
@@ -150,10 +144,10 @@ def _devices(target: str) -> list[Any]:
     return topology.devices
 
 
-def _to_fields(gpu: GPUSpec) -> dict[str, int]:
-    """Returns a GPU's properties by XLA's names."""
+def _gpu_description(gpu: GPUSpec) -> str:
+    """Formats XLA's GpuTargetConfig as a text proto."""
     reserved_kib = int(gpu.capability >= (8, 0))
-    return {
+    fields = _H100 | {
         "core_count": gpu.cores,
         "memory_bandwidth": round(gpu.bandwidth_gb * 1e9),
         "device_memory_size": round(gpu.memory_gib * 2**30),
@@ -161,10 +155,6 @@ def _to_fields(gpu: GPUSpec) -> dict[str, int]:
         "shared_memory_per_block_optin": gpu.shared_kib * 2**10,
         "shared_memory_per_core": (gpu.shared_kib + reserved_kib) * 2**10,
     }
-
-
-def _gpu_description(fields: dict[str, Any], gpu: GPUSpec = GPUS["h100"]) -> str:
-    """Formats XLA's GpuTargetConfig as a text proto."""
     lines = "".join(f"  {name}: {value}\n" for name, value in fields.items())
     major, minor = gpu.capability
     rest = (

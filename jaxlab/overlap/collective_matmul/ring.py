@@ -146,9 +146,7 @@ class _WeightGrads(NamedTuple):
         """Returns the initial accumulator."""
         if self._blockwise:
             return None
-        ring = self.ring
-        block = self.shard
-        return ring.empty(block, ring.size, block.shape[-1], block.dtype)
+        return self.ring.empty(self.shard, self.ring.size, None, self.shard.dtype)
 
     def visit(self, acc, block, device, chunk):
         """Adds one chunk to the accumulator."""

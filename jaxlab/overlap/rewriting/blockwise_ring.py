@@ -73,21 +73,29 @@ def _find_perturbed(primals: Arrays) -> _Mask:
     )
 
 
+def restrict(
+    fn: Callable[..., Any], inputs: Arrays, indices: list[int]
+) -> Callable[..., Any]:
+    """Returns `fn` as a function of the inputs at `indices`, with the others fixed."""
+
+    def restricted(*values: Any) -> Any:
+        args = list(inputs)
+        for i, value in zip(indices, values, strict=True):
+            args[i] = value
+        return fn(*args)
+
+    return restricted
+
+
 def _masked_vjp(
-    f: Callable[[Any], Any], inputs: Arrays, mask: Sequence[int], cotangents: Arrays
+    f: Callable[..., Any], inputs: Arrays, mask: Sequence[int], cotangents: Arrays
 ) -> list[Any]:
     """Computes the VJP for the inputs that `mask` selects; None for the rest."""
     indices = [i for i, is_selected in enumerate(mask) if is_selected]
-
-    def partial_fn(*chosen: chex.Array) -> tuple[Any, ...]:
-        args = list(inputs)
-        for i, x in zip(indices, chosen, strict=True):
-            args[i] = x
-        return f(args)
-
     grads: list[Any] = [None] * len(inputs)
     if indices:
-        _, vjp_fn = jax.vjp(partial_fn, *(inputs[i] for i in indices))
+        restricted = restrict(f, inputs, indices)
+        _, vjp_fn = jax.vjp(restricted, *(inputs[i] for i in indices))
         for i, grad in zip(indices, vjp_fn(tuple(cotangents)), strict=True):
             grads[i] = grad
     return grads
@@ -173,8 +181,8 @@ def _gather_backward(ring: Ring, fn: BlockFn, keep: bool, saved, cotangents):
     if not needs_input_grads:
         return dx, [None] * len(inputs)
 
-    def compute_all_rows(args: Arrays) -> tuple[Any, ...]:
-        return fn.compute(args[0], args[1:], 1)
+    def compute_all_rows(rows: Any, *args: Any) -> tuple[Any, ...]:
+        return fn.compute(rows, args, 1)
 
     # JAX cannot transpose a pad for its padding value alone, so x is included.
     grads = _masked_vjp(compute_all_rows, [gathered, *inputs], mask, dys)
@@ -217,10 +225,8 @@ def _compute_dx_term(
     else:
         primal = ring.get_chunk(gathered, device, chunk, ring.num_chunks)
 
-    def compute_block(args: Arrays) -> tuple[Any, ...]:
-        return fn.compute(args[0], blocks, num_blocks)
-
-    (dx,) = _masked_vjp(compute_block, [primal], mask=[True], cotangents=block_dys)
+    _, vjp_fn = jax.vjp(lambda block: fn.compute(block, blocks, num_blocks), primal)
+    (dx,) = vjp_fn(tuple(block_dys))
     if dgathered is None:
         return dx
     return dx + ring.get_chunk(dgathered, device, chunk, ring.num_chunks)
@@ -262,7 +268,7 @@ def _scatter_backward(ring: Ring, fn: BlockFn, saved, dy):
     def visit(acc, block, fixed, device, chunk):
         grads, gathered = acc
         blocks = fn.slice_inputs(inputs, fixed, device, chunk, ring)
-        compute = lambda v: fn.compute(None, v, ring.size * ring.num_chunks)  # noqa: E731
+        compute = lambda *v: fn.compute(None, v, ring.size * ring.num_chunks)  # noqa: E731
         block_grads = _masked_vjp(compute, blocks, has_rows, [block])
         grads = [
             old if grad is None else _put(ring, old, grad, row_dim or 0, device, chunk)
@@ -279,7 +285,7 @@ def _scatter_backward(ring: Ring, fn: BlockFn, saved, dy):
     start = buffers, ring.empty(dy, ring.size, None, dy.dtype) if any_shared else None
     grads, gathered = permute.circulate_blocks(ring, dy, shared, visit, start)
     if any_shared:
-        compute = lambda v: fn.compute(None, v, 1)  # noqa: E731
+        compute = lambda *v: fn.compute(None, v, 1)  # noqa: E731
         shared_grads = _masked_vjp(compute, inputs, mask, [gathered])
         pairs = zip(grads, shared_grads, strict=True)
         grads = [b if a is None else a for a, b in pairs]
@@ -310,7 +316,7 @@ def _reduce_backward(ring: Ring, fn: BlockFn, saved, dy):
         return ([None] * len(inputs),)
     dy = permute.psum_cotangent(dy, ring.axis_name, ring.groups)
     (dy,) = permute.cast_varying((dy,), ring.axis_name)
-    compute = lambda v: fn.compute(None, v, 1)  # noqa: E731
+    compute = lambda *v: fn.compute(None, v, 1)  # noqa: E731
     return (_masked_vjp(compute, inputs, mask, [dy]),)
 
 

@@ -1,7 +1,7 @@
 """The def-use graph of a jaxpr."""
 
 from collections import defaultdict
-from collections.abc import Container, Iterable
+from collections.abc import Callable, Container, Iterable, Iterator
 
 from jaxlab.overlap._compat import Atom, Jaxpr, variables
 
@@ -23,19 +23,24 @@ class Graph:
                 self.consumers[v].append(i)
         self.outputs = set(variables(jaxpr.outvars))
 
-    def depends_on(self, start: Iterable[Atom], targets: set[int]) -> bool:
-        """Returns whether any variable in `start` depends on a target equation."""
-        todo = list(start)
+    def walk_back(
+        self, start: Iterable[Atom], passes: Callable[[int], bool]
+    ) -> Iterator[int]:
+        """Yields the producers of `start`, and theirs in turn where `passes` holds."""
+        todo = variables(start)
         seen = set()
         while todo:
             i = self.producer.get(todo.pop())
-            if i is None or i in seen or i < min(targets):
+            if i is None or i in seen:
                 continue
-            if i in targets:
-                return True
             seen.add(i)
-            todo += variables(self.eqns[i].invars)
-        return False
+            yield i
+            if passes(i):
+                todo += variables(self.eqns[i].invars)
+
+    def depends_on(self, start: Iterable[Atom], targets: set[int]) -> bool:
+        """Returns whether any variable in `start` depends on a target equation."""
+        return not targets.isdisjoint(self.walk_back(start, lambda i: i > min(targets)))
 
     def escapes(self, var: Atom, eqns: Container[int]) -> bool:
         """Returns whether `var` is an output, or is used outside these equations."""

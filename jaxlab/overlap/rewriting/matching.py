@@ -265,16 +265,8 @@ def _split_operands(
 
 def _ancestors(graph: Graph, steps: dict[int, Step], matmuls: list[int]) -> set[int]:
     """Returns the matmuls and the steps that they depend on."""
-    todo = list(matmuls)
-    needed = set()
-    while todo:
-        j = todo.pop()
-        if j in needed or j not in steps:
-            continue
-        needed.add(j)
-        arrays = variables(graph.eqns[j].invars)
-        todo += [graph.producer[a] for a in arrays if a in graph.producer]
-    return needed
+    results = [graph.eqns[j].outvars[0] for j in matmuls]
+    return {j for j in graph.walk_back(results, lambda j: j in steps) if j in steps}
 
 
 def _match_before_sum(
@@ -358,18 +350,8 @@ def _follows_matmul(graph: Graph, eqn: JaxprEqn) -> bool:
 
     Only operations for which `_keeps_most_elements` holds may lie in between.
     """
-    todo = list(eqn.invars)
-    seen = set()
-    while todo:
-        a = todo.pop()
-        j = None if isinstance(a, Literal) else graph.producer.get(a)
-        if j is None or j in seen:
-            continue
-        seen.add(j)
-        if graph.eqns[j].primitive.name in rowwise.MATMULS:
-            return True
-        todo += graph.eqns[j].invars if _keeps_most_elements(graph.eqns[j]) else []
-    return False
+    sources = graph.walk_back(eqn.invars, lambda j: _keeps_most_elements(graph.eqns[j]))
+    return any(graph.eqns[j].primitive.name in rowwise.MATMULS for j in sources)
 
 
 def _infer_step(

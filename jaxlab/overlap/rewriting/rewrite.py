@@ -5,7 +5,7 @@ jaxpr. One that only multiplies matrices becomes a call of a collective matmul (
 `matrix_form`). Any other becomes a ring over its own equations.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
@@ -106,7 +106,7 @@ def _make_block_fn(jaxpr: Jaxpr, match: Match) -> Callable[..., tuple[Any, ...]]
     """
     gathered = jaxpr.eqns[match.index].outvars[0]
 
-    def compute(x: object, inputs: list[Any], num_blocks: int) -> tuple[Any, ...]:
+    def compute(x: object, inputs: Sequence[Any], num_blocks: int) -> tuple[Any, ...]:
         env: dict[Any, Any] = {(gathered, Rows(match.dim)): x}
         for (v, rows), block in zip(match.inputs, inputs, strict=True):
             env[v, rows] = block if rows is None else rows.merge(block)

@@ -4,10 +4,9 @@
 a block of its operands' rows to the same block of its result. Examples are matmuls
 (batched too), elementwise ops, reshapes, and slices and reductions of other dimensions.
 
-Each rule in `RULES` takes a primitive's `params`, the result's row dimension `dim`, the
-operands' `shapes` and the result's shape `out`. It returns each operand's row
-dimension, or None if the primitive mixes rows. For `x @ w` and `dim` 0, that is `[0,
-None]`: a block of the result needs a block of `x`, and all of `w`.
+Each rule in `RULES` takes an equation and the result's row dimension `dim`. It returns
+each operand's row dimension, or None if the primitive mixes rows. For `x @ w` and `dim`
+0, that is `[0, None]`: a block of the result needs a block of `x`, and all of `w`.
 """
 
 import math
@@ -18,7 +17,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jaxlab.overlap import _compat
+from jaxlab.overlap import _compat, sharding_rules
 from jaxlab.overlap._compat import JaxprEqn
 
 # Not clamp: rings differentiate all operands, and JAX fails for its scalar bounds.
@@ -122,17 +121,10 @@ def operand_row_dims(eqn: JaxprEqn, dim: int, num_blocks: int) -> RowDims | None
         return None
     rule = RULES.get(eqn.primitive.name)
     if rule is not None:
-        dims = rule(eqn.params, dim, shapes, out)
-    elif eqn.primitive.name in (*CAST_PRIMITIVES, *ELEMENTWISE):
-        dims = [dim if shape and shape[dim] == out[dim] else None for shape in shapes]
-    else:
-        return None
-    if dims is None:
-        return None
-    for row_dim, shape in zip(dims, shapes, strict=True):
-        if row_dim is not None and row_dim >= 0 and shape[row_dim] % num_blocks:
-            return None
-    return dims
+        return rule(eqn, dim)
+    if eqn.primitive.name in (*CAST_PRIMITIVES, *ELEMENTWISE):
+        return [dim if shape and shape[dim] == out[dim] else None for shape in shapes]
+    return None
 
 
 def contracted_row_dims(eqn: JaxprEqn, side: int, dim: int) -> list[int] | None:
@@ -146,87 +138,35 @@ def contracted_row_dims(eqn: JaxprEqn, side: int, dim: int) -> list[int] | None:
     return [contract[0][index], contract[1][index]]
 
 
-def _broadcast(params: dict, dim: int, shapes: list, out: Shape) -> RowDims | None:
-    dims = tuple(params["broadcast_dimensions"])
-    rest = [None for _ in shapes[1:]]
-    if dim in dims and shapes[0][dims.index(dim)] == out[dim]:
-        return [dims.index(dim), *rest]
-    return [None, *rest]  # the broadcast creates the rows
-
-
-def _dot(params: dict, dim: int, shapes: list, out: Shape) -> RowDims | None:
-    """The result has the batch dimensions, and then each operand's free ones."""
-    (lhs_sum, rhs_sum), (lhs_batch, rhs_batch) = params["dimension_numbers"]
-    if dim < len(lhs_batch):
-        return [lhs_batch[dim], rhs_batch[dim]]
-    lhs_free = [d for d in range(len(shapes[0])) if d not in (*lhs_sum, *lhs_batch)]
-    rhs_free = [d for d in range(len(shapes[1])) if d not in (*rhs_sum, *rhs_batch)]
-    index = dim - len(lhs_batch)
-    if index < len(lhs_free):
-        return [lhs_free[index], None]
-    return [None, rhs_free[index - len(lhs_free)]]
-
-
-def _ragged(params: dict, dim: int, shapes: list, out: Shape) -> RowDims | None:
-    """Supports only `lax.ragged_dot`: [m, k] by [groups, k, n], with group sizes."""
-    numbers = params["ragged_dot_dimension_numbers"]
-    standard = (((1,), (1,)), ((), ()))
-    supported = numbers.dot_dimension_numbers == standard and len(shapes) == 3
-    groups = (*numbers.lhs_ragged_dimensions, *numbers.rhs_group_dimensions)
-    if not supported or groups != (0, 0) or params.get("group_offset") is not None:
+def _follow_label(eqn: JaxprEqn, dim: int) -> RowDims | None:
+    """A block of rows is like a shard, so the sharding rule gives its sources."""
+    rule = sharding_rules.RULES[eqn.primitive.name](eqn)
+    label = rule.outs[0][dim]
+    if label is None:
         return None
-    return [0, None, -out[0]] if dim == 0 else [None, 2, None]
+    return [labels.index(label) if label in labels else None for labels in rule.ins]
 
 
-def _reduce(params: dict, dim: int, shapes: list, out: Shape) -> RowDims | None:
-    kept = [d for d in range(len(shapes[0])) if d not in params["axes"]]
-    return [kept[dim] for _ in shapes]
+def _ragged(eqn: JaxprEqn, dim: int) -> RowDims | None:
+    """Supports only `lax.ragged_dot`: [m, k] by [groups, k, n], with group sizes."""
+    numbers = eqn.params["ragged_dot_dimension_numbers"]
+    standard = (((1,), (1,)), ((), ()))
+    supported = numbers.dot_dimension_numbers == standard and len(eqn.invars) == 3
+    groups = (*numbers.lhs_ragged_dimensions, *numbers.rhs_group_dimensions)
+    if not supported or groups != (0, 0) or eqn.params.get("group_offset") is not None:
+        return None
+    return [0, None, -eqn.outvars[0].aval.shape[0]] if dim == 0 else [None, 2, None]
 
 
-def _along_axis(name: str) -> Callable[..., RowDims | None]:
-    """Returns the rule for an op along the axis in parameter `name`."""
-
-    def rule(params: dict, dim: int, shapes: list, out: Shape) -> RowDims | None:
-        return None if params[name] == dim else [dim for _ in shapes]
-
-    return rule
-
-
-def _slice(params: dict, dim: int, shapes: list, out: Shape) -> RowDims | None:
-    strides = params["strides"] or [1] * len(out)
-    unsliced = out[dim] == shapes[0][dim] and strides[dim] == 1
-    return [dim] if unsliced else None
-
-
-def _dynamic_slice(params: dict, dim: int, shapes: list, out: Shape) -> RowDims | None:
-    unsliced = out[dim] == shapes[0][dim]
-    return [dim, *(None for _ in shapes[1:])] if unsliced else None
-
-
-def _pad(params: dict, dim: int, shapes: list, out: Shape) -> RowDims | None:
-    return None if any(params["padding_config"][dim]) else [dim, None]
-
-
-def _transpose(params: dict, dim: int, shapes: list, out: Shape) -> RowDims | None:
-    return [params["permutation"][dim]]
-
-
-RULES: dict[str, Callable[..., RowDims | None]] = {
-    "broadcast_in_dim": _broadcast,
-    "transpose": _transpose,
-    "dot_general": _dot,
-    "ragged_dot_general": _ragged,
-    "slice": _slice,
-    "dynamic_slice": _dynamic_slice,
-    "pad": _pad,
-    "concatenate": _along_axis("dimension"),
-    "sort": _along_axis("dimension"),
-    "cumsum": _along_axis("axis"),
-    "reduce_sum": _reduce,
-    "reduce_max": _reduce,
-    "reduce_min": _reduce,
-}
 REDUCTIONS = ("reduce_sum", "reduce_max", "reduce_min")
+_LABELED = (
+    "broadcast_in_dim concatenate cumsum dot_general dynamic_slice pad slice sort "
+    "transpose"
+).split()
+RULES: dict[str, Callable[[JaxprEqn, int], RowDims | None]] = {
+    **dict.fromkeys((*_LABELED, *REDUCTIONS), _follow_label),
+    "ragged_dot_general": _ragged,
+}
 
 
 def eval_block(

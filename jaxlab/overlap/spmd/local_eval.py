@@ -8,14 +8,13 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 from jax import lax
 from jax.sharding import NamedSharding
 
-from jaxlab.overlap import _compat
+from jaxlab.overlap import _compat, sharding_rules
 from jaxlab.overlap._compat import Atom, JaxprEqn, Literal, Var
-from jaxlab.overlap.spmd import propagation, sharding_rules
+from jaxlab.overlap.spmd import propagation
 from jaxlab.overlap.spmd.propagation import DimAxes, MeshInfo, Shardings
 
 ANNOTATIONS = ("reshard", "sharding_constraint")
@@ -38,21 +37,19 @@ class Region:
     def __init__(
         self,
         eqns: list[JaxprEqn],
+        inputs: list[Var],
         outputs: list[Var],
         shardings: Shardings,
         mesh: MeshInfo,
     ):
-        defined = {v for e in eqns for v in e.outvars}
         uses = [a for e in eqns for a in e.invars if not isinstance(a, Literal)]
         self.eqns = eqns
         self.outputs = outputs
         self.mesh = mesh
         self.sizes = mesh.sizes
-        self.inputs = [v for v in dict.fromkeys(uses) if v not in defined]
+        self.inputs = inputs
         self.use_counts = collections.Counter([*uses, *outputs])
-        self.fsdp_weights = _find_fsdp_weights(
-            eqns, {*self.inputs}, shardings, mesh.sizes
-        )
+        self.fsdp_weights = _find_fsdp_weights(eqns, set(inputs), shardings, mesh.sizes)
         self.input_shardings = shardings
         self.shardings = shardings | self.fsdp_weights
         self.env: dict[Atom, LocalShard] = {}
@@ -165,8 +162,7 @@ class Region:
             n // math.prod(self.sizes[a] for a in axes)
             for n, axes in zip(eqn.outvars[0].aval.shape, plan.outs[0], strict=True)
         )
-        params = sharding_rules.local_params(eqn, [jnp.shape(a) for a in args], out)
-        return _compat.bind(eqn, args, params)
+        return _compat.bind(eqn, args, sharding_rules.local_params(eqn, out))
 
 
 def _gather_weights(x, current: DimAxes, target: DimAxes, mesh: MeshInfo) -> jax.Array:

@@ -16,7 +16,7 @@ from jax.core import Tracer
 from jax.sharding import AxisType, NamedSharding, PartitionSpec
 
 from jaxlab.overlap import _compat, inlining, interpreter, primitives, structure
-from jaxlab.overlap._compat import Atom, Jaxpr, JaxprEqn, Literal, Var, variables
+from jaxlab.overlap._compat import Atom, Jaxpr, JaxprEqn, Var, variables
 from jaxlab.overlap.interpreter import Context
 from jaxlab.overlap.policy import FSDP_GATHER, OVERLAPPED_FORMS, Site, make_site
 from jaxlab.overlap.rewriting.matching import GATHERS, SUMS
@@ -218,7 +218,7 @@ def partition(
         if is_region:
             call = _rewrite_region(shared, indices, uses, shardings, mesh, context)
             if call is not None:
-                eqns.append(_substitute_operands(call, dropped))
+                eqns.append(call.replace(_compat.substitute(call.invars, dropped)))
                 changed = True
                 continue
         for i in indices:
@@ -230,7 +230,7 @@ def partition(
             if not is_region:
                 eqn = _partition_eqn(eqn, shardings, mesh, context)
                 changed |= eqn is not shared.eqns[i]
-            eqns.append(_substitute_operands(eqn, dropped))
+            eqns.append(eqn.replace(_compat.substitute(eqn.invars, dropped)))
 
     gathers.clear()
     gathers.update(given)
@@ -249,16 +249,6 @@ def _report_if_gathered(eqn: JaxprEqn, shardings: Shardings, context: Context) -
     after = shardings[eqn.outvars[0]]
     if regions.find_lost_axes(before, after):
         context.record(_describe_fsdp(eqn, weights))
-
-
-def _substitute_operands(eqn: JaxprEqn, replacements: dict[Any, Atom]) -> JaxprEqn:
-    operands = []
-    for atom in eqn.invars:
-        if isinstance(atom, Literal):  # not hashable
-            operands.append(atom)
-        else:
-            operands.append(replacements.get(atom, atom))
-    return eqn.replace(invars=operands)
 
 
 def constrain_pads(jaxpr: Jaxpr, mesh: MeshInfo) -> Jaxpr:
@@ -316,7 +306,7 @@ def _rewrite_region(
     region_shardings = {v: shardings[v] for v in numbers}
     # Identical layers share one trace, so their named scopes go on the call instead.
     unscoped = [_compat.drop_name_stack(eqn) for eqn in eqns]
-    region = Region(unscoped, outputs, region_shardings, mesh)
+    region = Region(unscoped, inputs, outputs, region_shardings, mesh)
     for weights in region.fsdp_weights:
         consumer = next(eqn for eqn in eqns if weights in variables(eqn.invars))
         context.record(_describe_fsdp(consumer, weights))
@@ -534,9 +524,7 @@ def _explain_skip(matmul: JaxprEqn, shardings: Shardings, mesh: MeshInfo) -> str
     empty = any(0 in a.aval.shape for a in matmul.invars)
     if empty or not contracted or regions.is_local(matmul, shardings, mesh):
         return ""
-    if obstacle := find_mesh_obstacle(mesh.mesh):
-        return obstacle
-    if obstacle := primitives.find_obstacle(matmul):
+    if obstacle := find_mesh_obstacle(mesh.mesh) or primitives.find_obstacle(matmul):
         return obstacle
     if any(propagation.lookup(a, shardings) is None for a in matmul.invars):
         return UNKNOWN_SHARDING

@@ -7,15 +7,14 @@ from constraints: forwards from known shardings, and backwards from preferred on
 import collections
 import itertools
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
 from jax.sharding import AbstractMesh, NamedSharding, PartitionSpec
 
-from jaxlab.overlap import _compat, structure
+from jaxlab.overlap import _compat, sharding_rules, structure
 from jaxlab.overlap._compat import Atom, Jaxpr, JaxprEqn, Literal
-from jaxlab.overlap.spmd import sharding_rules
 
 DimAxes = tuple[tuple[str, ...], ...]
 """A sharding: the mesh axes of each dimension, major first. No axis has size one."""
@@ -138,9 +137,7 @@ def partition_eqn(
         candidates = [label for label in claimants if label is not None]
         label = preferred_labels.get(axis)
         if candidates and label not in candidates:
-            label = candidates[
-                _pick_label(candidates, eqn.primitive.name == "dot_general")
-            ]
+            label = _pick_label(candidates, eqn.primitive.name == "dot_general")
         if label is None or capacity[label] % sizes[axis]:
             continue
         capacity[label] //= sizes[axis]
@@ -175,18 +172,18 @@ def _find_gathered_contractions(
                 yield from (axis for axis in axes if axis not in other_axes)
 
 
-def _pick_label(candidates: list[Any], is_matmul: bool) -> int:
+def _pick_label(candidates: list[Any], is_matmul: bool) -> Any:
     """Picks one of the labels, largest operand first, that compete for a mesh axis.
 
     The operands that lose are gathered, so the largest wins, as in XLA. In a matmul,
     free dimensions win over contracted ones, which would leave a partial sum.
     """
 
-    def priority(i: int) -> tuple[int, bool, int]:
-        summed = is_matmul and candidates[i][0] == "sum"
-        return candidates.count(candidates[i]), not summed, -i
+    def priority(label: Any) -> tuple[int, bool]:
+        summed = is_matmul and label[0] == "sum"
+        return candidates.count(label), not summed
 
-    return max(range(len(candidates)), key=priority)
+    return max(candidates, key=priority)  # the first of equals
 
 
 def is_partitionable(eqn: JaxprEqn, shardings: Shardings) -> bool:
@@ -260,11 +257,10 @@ def propagate(
     sizes: dict[str, int],
 ) -> Shardings:
     """Infers the shardings of a jaxpr's variables. None in `ins` or `outs` is free."""
-    preferences = _preferred_shardings(jaxpr, outs, sizes)
-    state = _Propagation(jaxpr, ins, outs, preferences, sizes)
+    state = _Propagation(jaxpr, ins, outs, sizes)
     for v in jaxpr.invars:
-        if v in preferences:
-            state.assign(v, preferences[v])
+        if v in state.preferences:
+            state.assign(v, state.preferences[v])
     for eqn in jaxpr.eqns:
         state.visit(eqn)
     shardings = state.shardings
@@ -279,10 +275,9 @@ class _Propagation:
         jaxpr: Jaxpr,
         ins: Sequence[DimAxes | None],
         outs: Sequence[DimAxes | None],
-        preferences: Shardings,
         sizes: dict[str, int],
     ):
-        self.preferences = preferences
+        self.preferences = _preferred_shardings(jaxpr, outs, sizes)
         self.sizes = sizes
         self.outputs: dict[Atom, DimAxes | None] = {
             v: sharding
@@ -328,11 +323,28 @@ class _Propagation:
         elif rule := sharding_rules.rule_for(eqn):
             self._visit_rule(eqn, rule)
         elif body := nested_body(eqn):
-            _propagate_body(
-                body, self.shardings, self.preferences, self.assign, self.sizes
-            )
+            self._visit_body(body)
         else:
-            _propagate_unknown_op(eqn, self.shardings, self.preferences, self.assign)
+            self._visit_unknown_op(eqn)
+
+    def _visit_body(self, body: Body) -> None:
+        ins, outs = body_shardings(body, self.shardings, self.preferences)
+        inner = propagate(body.jaxpr, ins, outs, self.sizes)
+        sides = (body.inputs, body.jaxpr.invars), (body.outputs, body.jaxpr.outvars)
+        for pairs, variables in sides:
+            for (atom, stacked), v in zip(pairs, variables, strict=True):
+                sharding = lookup(v, inner)
+                if sharding is not None:
+                    self.assign(atom, ((), *sharding) if stacked else sharding)
+
+    def _visit_unknown_op(self, eqn: JaxprEqn) -> None:
+        """Gives each result its preferred sharding, or a same-shaped operand's."""
+        for v in eqn.outvars:
+            like = [a for a in eqn.invars if a.aval.shape == v.aval.shape]
+            inherited = lookup(like[0], self.shardings) if like else None
+            sharding = self.preferences.get(v) or inherited
+            if sharding is not None:
+                self.assign(v, sharding)
 
     def _visit_annotation(self, eqn: JaxprEqn, annotation: DimAxes) -> None:
         operand = eqn.invars[0]
@@ -342,7 +354,7 @@ class _Propagation:
         # must have the sharding that was requested.
         scatter_axes = ()
         if result not in self.outputs:
-            scatter_axes = _unreduced_axes(eqn, self.unreduced)
+            scatter_axes = self._find_unreduced_axes(eqn)
         preferred = self.preferences.get(result)
         self.shardings[result] = scatter_sharding(annotation, scatter_axes, preferred)
 
@@ -364,7 +376,7 @@ class _Propagation:
         self.shardings.update(zip(eqn.outvars[1:], plan.outs[1:], strict=False))
         unreduced = plan.unreduced
         if not unreduced and eqn.primitive.name in LINEAR:
-            unreduced = _unreduced_axes(eqn, self.unreduced)
+            unreduced = self._find_unreduced_axes(eqn)
         self.unreduced[result] = unreduced
 
     def _find_neighbor_sharding(self, result: Atom, axes: set[str]) -> DimAxes:
@@ -401,15 +413,17 @@ class _Propagation:
                         queue.append((neighbor, neighbor_dims))
         return replicated(result)
 
+    def _find_unreduced_axes(self, eqn: JaxprEqn) -> tuple[str, ...]:
+        """Returns the longest tuple of axes over which an operand is a partial sum."""
+        sums = (self.unreduced.get(a, ()) for a in _compat.variables(eqn.invars))
+        return max(sums, key=len, default=())
+
     def _lookup_operands(self, eqn: JaxprEqn) -> list[DimAxes | None]:
         return [lookup(operand, self.shardings) for operand in eqn.invars]
 
     def _assign_operands(self, eqn: JaxprEqn, plan: Partitioning) -> None:
         for operand, needed in zip(eqn.invars, plan.ins, strict=True):
             self.assign(operand, needed)
-
-
-Assign = Callable[[Atom, DimAxes | None], None]
 
 
 def _find_contested_axes(
@@ -448,25 +462,6 @@ def _follow_dims(
             yield atom, renamed
 
 
-def _propagate_unknown_op(
-    eqn: JaxprEqn, shardings: PartialShardings, preferences: Shardings, assign: Assign
-) -> None:
-    """Gives each result its preferred sharding, or that of a same-shaped operand."""
-    for v in eqn.outvars:
-        like = [a for a in eqn.invars if a.aval.shape == v.aval.shape]
-        sharding = preferences.get(v) or (lookup(like[0], shardings) if like else None)
-        if sharding is not None:
-            assign(v, sharding)
-
-
-def _unreduced_axes(
-    eqn: JaxprEqn, unreduced: dict[Atom, tuple[str, ...]]
-) -> tuple[str, ...]:
-    """Returns the longest tuple of axes over which an operand is a partial sum."""
-    sums = (unreduced.get(a, ()) for a in eqn.invars if not isinstance(a, Literal))
-    return max(sums, key=len, default=())
-
-
 def _supported_sharding(
     eqn: JaxprEqn,
     rule: sharding_rules.ShardingRule,
@@ -481,8 +476,7 @@ def _supported_sharding(
     preferred = preferred or replicated(eqn.outvars[0])
     operand_axes: set[str] = set()
     for sharding in current:
-        for axes in sharding or ():
-            operand_axes.update(axes)
+        operand_axes.update(*sharding or ())
     if None not in current:
         return _restrict_axes(rule, preferred, operand_axes, free_labels=[])
     if eqn.primitive.name == "dot_general":
@@ -565,22 +559,6 @@ def body_shardings(
         ]
 
     return to_inner(body.inputs, ins), to_inner(body.outputs, outs)
-
-
-def _propagate_body(
-    body: Body,
-    shardings: PartialShardings,
-    preferences: Shardings,
-    assign: Assign,
-    sizes: dict[str, int],
-) -> None:
-    inner = propagate(body.jaxpr, *body_shardings(body, shardings, preferences), sizes)
-    sides = (body.inputs, body.jaxpr.invars), (body.outputs, body.jaxpr.outvars)
-    for pairs, variables in sides:
-        for (atom, stacked), v in zip(pairs, variables, strict=True):
-            sharding = lookup(v, inner)
-            if sharding is not None:
-                assign(atom, ((), *sharding) if stacked else sharding)
 
 
 def _preferred_shardings(

@@ -18,6 +18,7 @@ from jax.interpreters import ad, batching, mlir
 
 from jaxlab.overlap import _compat, primitives
 from jaxlab.overlap._compat import Atom, Jaxpr, JaxprEqn, Literal
+from jaxlab.overlap.rewriting.blockwise_ring import restrict
 from jaxlab.overlap.spmd.propagation import DimAxes
 
 Layouts = Sequence[DimAxes | None]
@@ -154,7 +155,7 @@ def _linearize(
     def apply(saved: list[Any], input_tangents: list[Any]) -> list[Any]:
         """Computes the JVP from the primals alone, as forward mode needs it."""
         inputs = saved[:num_primals]
-        restricted = _restrict(fn, inputs, perturbed)
+        restricted = restrict(fn, inputs, perturbed)
         _, output_tangents = jax.jvp(
             restricted, _take(inputs, perturbed), input_tangents
         )
@@ -200,7 +201,7 @@ def _run_forward(
 
     def forward(*inputs: Any) -> list[Any]:
         nonlocal treedef, is_constant
-        restricted = _restrict(fn, inputs, perturbed)
+        restricted = restrict(fn, inputs, perturbed)
         outputs, vjp_fn = jax.vjp(restricted, *_take(inputs, perturbed))
         residuals, treedef = jax.tree.flatten(vjp_fn)
         is_constant = _compat.find_constant_outputs(vjp_fn)
@@ -287,20 +288,6 @@ def _run_backward(
     return [grads.get(i) for i in pullback.perturbed]
 
 
-def _restrict(
-    fn: Callable[..., list[Any]], inputs: Sequence[Any], indices: list[int]
-) -> Callable[..., list[Any]]:
-    """Returns `fn` as a function of the inputs at `indices`, with the others fixed."""
-
-    def restricted(*values: Any) -> list[Any]:
-        args = list(inputs)
-        for i, value in zip(indices, values, strict=True):
-            args[i] = value
-        return fn(*args)
-
-    return restricted
-
-
 def _is_inexact(x: Any) -> bool:
     return jnp.issubdtype(x.dtype, jnp.inexact)
 
@@ -355,13 +342,8 @@ def _transpose(cotangents: Sequence[Any], *operands: Any, linear: _LinearMap) ->
 
 def _jvp(primals: Sequence[Any], tangents: Sequence[Any], *, linear: _LinearMap) -> Any:
     asked = [i for i, t in enumerate(tangents) if not isinstance(t, ad.Zero)]
-
-    def apply(*values: Any) -> list[Any]:
-        replaced = dict(zip(asked, values, strict=True))
-        operands = (replaced.get(i, x) for i, x in enumerate(primals))
-        return _apply(*operands, linear=linear)
-
-    return jax.jvp(apply, [primals[i] for i in asked], [tangents[i] for i in asked])
+    apply = restrict(functools.partial(_apply, linear=linear), primals, asked)
+    return jax.jvp(apply, _take(primals, asked), _take(tangents, asked))
 
 
 def _batch(

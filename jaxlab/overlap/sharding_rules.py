@@ -4,6 +4,7 @@ Dimensions with the same label can be sharded the same way, and each device then
 computes its shard locally. A label that is missing from the outputs is reduced over;
 sharding it gives partial results, which a collective combines. All rules
 propagate shardings; only the neighbors of matmuls are evaluated on shards (`regions`).
+Rings also follow blocks of rows by these labels (`rowwise`).
 """
 
 import math
@@ -31,34 +32,22 @@ class ShardingRule(NamedTuple):
 def rule_for(eqn: JaxprEqn) -> ShardingRule | None:
     """Returns an equation's sharding rule; None if there is none for its parameters."""
     name = eqn.primitive.name
-    rule = _elementwise if name in ELEMENTWISE else RULES.get(name)
+    rule = _elementwise if name in primitives.ELEMENTWISE else RULES.get(name)
     return None if rule is None or primitives.find_obstacle(eqn) else rule(eqn)
 
 
-def local_params(
-    eqn: JaxprEqn, shapes: list[Any], out: tuple[int, ...]
-) -> dict[str, Any]:
-    """Adapts an equation's parameters to its local operand and result shapes."""
-    params = {k: v for k, v in eqn.params.items()}
+def local_params(eqn: JaxprEqn, out: tuple[int, ...]) -> dict[str, Any]:
+    """Adapts the parameters of an equation in a region to its local result shape."""
+    params = dict(eqn.params)
     for name in ("sharding", "out_sharding"):
         if name in params:
             params[name] = None
     name = eqn.primitive.name
-    global_shapes = [a.aval.shape for a in eqn.invars[:1]]
     if name == "broadcast_in_dim":
         params["shape"] = out
     elif name == "reshape":
         params["new_sizes"] = out
-    elif name == "dynamic_slice":
-        params["slice_sizes"] = out
-    elif name in ("slice", "gather"):
-        key = "limit_indices" if name == "slice" else "slice_sizes"
-        sizes = zip(params[key], global_shapes[0], shapes[0], strict=True)
-        params[key] = tuple(local if n == full else n for n, full, local in sizes)
     return params
-
-
-ELEMENTWISE = frozenset(primitives.ELEMENTWISE)
 
 
 def _elementwise(eqn: JaxprEqn) -> ShardingRule:
