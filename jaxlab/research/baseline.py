@@ -144,7 +144,8 @@ def _check_status(context: Context, plan: StoredPlan) -> None:
     """Raises `ToolError` if a run failed; with a remedy for rejected arguments."""
     if not (error := improvement.find_error(context, plan, arm_name(0))):
         return
-    program = plan["resolved"][arm_name(0)].get("program")
+    resolved = plan["resolved"][arm_name(0)]
+    program = resolved.get("program")
     run = plan["runs"][arm_name(0)][0]
     log = f"runs/{run}/stdout.log"
     result = analysis.read_result(context.workspace, run) or {}
@@ -155,15 +156,10 @@ def _check_status(context: Context, plan: StoredPlan) -> None:
         ):
             error = f"{result['reason']}; {remedy}"
         else:
-            error += f"; it ran `{_format_commands(context, plan)}`"
+            folder = Path(context.options["baseline"]["config"]).parent
+            commands = by_hand.format_program(resolved, folder, str(plan["seeds"][0]))
+            error += f"; it ran `{' && '.join(commands)}`"
     raise ToolError(f"the baseline failed: {error}")
-
-
-def _format_commands(context: Context, plan: StoredPlan) -> str:
-    """Returns the baseline's command line, as the user would type it."""
-    folder = Path(context.options["baseline"]["config"]).parent
-    resolved = plan["resolved"][arm_name(0)]
-    return " && ".join(by_hand.format_program(resolved, folder, str(plan["seeds"][0])))
 
 
 def _learn_outputs(context: Context, plan: StoredPlan) -> list[str]:

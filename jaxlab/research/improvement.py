@@ -24,6 +24,7 @@ from jaxlab.research.experimentation import (
     runtime,
     task_settings,
 )
+from jaxlab.research.experimentation.preregistration import list_changed_inputs
 from jaxlab.research.patching import patches, working_tree
 from jaxlab.research.patching.repository import BASE, Repository
 from jaxlab.research.review import old_scores
@@ -184,7 +185,7 @@ def run_try(
     last_plan = preregistration.read_plan(context.workspace, last.plan)
     # After a retraction, the incumbent need not be among that plan's arms.
     last_winner = last.arm if last.kept else arm_name(last.parent or 0)
-    inputs = _list_changed_inputs(context, last_plan, last_winner)
+    inputs = list_changed_inputs(context, last_plan, last_winner)
     is_repeat = (last.idea, last.overrides) == (idea, overrides)  # as after a timeout
     is_repeat = is_repeat and not last.retracted
     if is_repeat and last.parent is not None and len(last_plan["seeds"]) == n_seeds:
@@ -215,10 +216,13 @@ def run_try(
         _diff_code(context, base.patch, overrides.get("patch", "none"))
     )
     fields |= {"overrides": overrides, "files": files}
-    _record_changes(context, inputs, runtime.compare_plans(last_plan, body))
+    environment = runtime.compare_plans(last_plan, body)
+    _record_changes(context, len(attempts), inputs, environment)
     is_kept = _is_better(goal, new["score"], old["score"])
-    if is_kept and (jump := _describe_jump(context, old["score"], new["score"])):
-        fields["jump"] = jump
+    if is_kept and old["score"] is not None:
+        gains = jumps.list_gains(context.workspace, attempts)
+        jump = jumps.describe_jump(goal["metric"], old["score"], new["score"], gains)
+        fields |= {"jump": jump} if jump else {}
     _record_try(context, plan, fields, new, is_kept)
     return _describe_try(context, len(attempts))
 
@@ -277,7 +281,7 @@ def confirm(
     test |= {"found": verdict.found, "confirmed": is_gain}
     test["data"] = history.describe_data(plan)
     test["holdout_uses"] = preregistration.count_holdout_uses(context)
-    details = _describe_budget(context, number)
+    details = _describe_budget(context, plan)
     details["rows"] = analysis.count_rows(context.workspace, plan)
     if groups := analysis.count_groups(context.workspace, plan):
         details["groups"] = groups
@@ -524,15 +528,14 @@ def _iter_caveats(context: Context, plan: StoredPlan) -> Iterator[str]:
         yield "runs failed, so nothing is confirmed; repeat the call to run them again"
     elif plan.get("rows") and not analysis.count_rows(context.workspace, plan):
         yield "the runs scored different rows, so nothing was tested"
-    if inputs := _list_changed_inputs(context, plan, plan["arms"][0]["name"]):
+    if inputs := list_changed_inputs(context, plan, plan["arms"][0]["name"]):
         yield f"{', '.join(inputs[:5])} changed after this test began"
     if arms.is_led_by_user(context.options):
         if changes := runtime.list_changes(context, plan):
             yield f"{runtime.format_changes(changes)} changed after this test began"
 
 
-def _describe_budget(context: Context, number: int) -> Json:
-    plan = preregistration.read_plan(context.workspace, number)
+def _describe_budget(context: Context, plan: StoredPlan) -> Json:
     changes = history.budget_changes(context.workspace, plan)
     return {"budget_change": changes} if changes else {}
 
@@ -594,27 +597,14 @@ def commit_agents_tries(context: Context) -> None:
 
 
 def _record_changes(
-    context: Context, inputs: list[str], environment: list[str]
+    context: Context, n: int, inputs: list[str], environment: list[str]
 ) -> None:
-    """Records that the next try has other data, or another environment."""
-    n = len(fold_attempts(context.events()))
+    """Records that try `n` has other data, or another environment."""
     if environment:
         what = "data and environment" if inputs else "environment"
         context.record("data_change", n=n, inputs=inputs + environment, what=what)
     elif inputs:
         context.record("data_change", n=n, inputs=inputs)
-
-
-def _describe_jump(context: Context, old: float | None, new: float) -> str:
-    """Returns a warning if a new try's gain is too large to take on trust, or "".
-
-    `new` is the try's score, and `old` the score that it is compared with. See
-    `statistics.jumps`.
-    """
-    if old is None:
-        return ""
-    gains = jumps.list_gains(context.workspace, fold_attempts(context.events()))
-    return jumps.describe_jump(read_goal(context)["metric"], old, new, gains)
 
 
 def _describe_try(context: Context, n: int) -> Json:
@@ -636,7 +626,7 @@ def _describe_try(context: Context, n: int) -> Json:
         "candidate": new | {"overrides": attempt.overrides, "files": attempt.files},
         "parent": {"try": parent.n} | old,
         "incumbent": select_try(attempts, None).n,
-        **_describe_budget(context, attempt.plan),
+        **_describe_budget(context, plan),
         **({"warnings": warnings} if warnings else {}),
     }
 
@@ -652,22 +642,6 @@ def _describe_data_change(context: Context, n: int) -> list[str]:
                 "again; earlier scores are not comparable with these"
             ]
     return []
-
-
-def _list_changed_inputs(
-    context: Context,
-    plan: StoredPlan,
-    arm: str,
-    kinds: Sequence[str] = preregistration.ALL_INPUTS,
-) -> list[str]:
-    """Returns the inputs of an arm that have changed since its plan was registered.
-
-    In a study that the built-in agents lead, the list is always empty. The results of
-    their tool calls must not depend on the project's files, which a replay lacks.
-    """
-    if not arms.is_led_by_user(context.options):
-        return []
-    return preregistration.list_changed_inputs(context, plan, arm, kinds)
 
 
 def _has_unpatched_scorer(context: Context, plan: StoredPlan) -> bool:
@@ -756,9 +730,7 @@ def _find_test(context: Context, name: str, seeds: int) -> int | None:
         if len(plan["seeds"]) != seeds and n in find_denials(events):
             continue
         # A run may write to a shared input, and that must not cost the study alpha.
-        inputs = _list_changed_inputs(
-            context, plan, plan["arms"][0]["name"], ["copied"]
-        )
+        inputs = list_changed_inputs(context, plan, plan["arms"][0]["name"], ["copied"])
         if not inputs and not _has_unpatched_scorer(context, plan):
             return n
     return None

@@ -102,22 +102,20 @@ def _pt(length: str) -> float:
     return float(length.removesuffix("pt"))
 
 
-def span_indices(spans: Sequence[Span], chars: Sequence[Char]) -> Iterator[np.ndarray]:
-    """Yields the indices of the characters inside each span."""
+def span_texts(spans: Sequence[Span], chars: Sequence[Char]) -> list[str]:
+    """Returns each span's rendered text, without whitespace."""
     page, y, x = np.array([c[:3] for c in chars], np.float64).reshape(-1, 3).T
+    texts = []
     for (p0, y0, x0), (p1, y1, x1) in ((s.start, s.end) for s in spans):
         first = (page == p0) & (abs(y - y0) <= TOLERANCE)
         last = (page == p1) & (abs(y - y1) <= TOLERANCE)
         below = (page > p0) | (page == p0) & (y > y0)
         above = (page < p1) | (page == p1) & (y < y1)
         after = np.where(first, x >= x0 - TOLERANCE / 4, below)
-        yield np.flatnonzero(after & np.where(last, x < x1 - TOLERANCE / 4, above))
-
-
-def span_texts(spans: Sequence[Span], chars: Sequence[Char]) -> list[str]:
-    """Returns each span's rendered text, without whitespace."""
-    groups = span_indices(spans, chars)
-    return ["".join(chars[i].text for i in indices) for indices in groups]
+        before = np.where(last, x < x1 - TOLERANCE / 4, above)
+        inside = np.flatnonzero(after & before).tolist()
+        texts.append("".join(chars[i].text for i in inside))
+    return texts
 
 
 def first_difference(a: Sequence[Char], b: Sequence[Char]) -> str | None:
@@ -126,10 +124,8 @@ def first_difference(a: Sequence[Char], b: Sequence[Char]) -> str | None:
     order_b = sorted(b)
     for i, (char_a, char_b) in enumerate(zip(order_a, order_b, strict=False)):
         distance = max(abs(char_a.x - char_b.x), abs(char_a.y - char_b.y))
-        if (char_a.page, char_a.text) != (
-            char_b.page,
-            char_b.text,
-        ) or distance > TOLERANCE / 4:
+        is_same = (char_a.page, char_a.text) == (char_b.page, char_b.text)
+        if not is_same or distance > TOLERANCE / 4:
             texts = f"{_excerpt(order_a, i)!r} instead of {_excerpt(order_b, i)!r}"
             return f"page {char_a.page}, {char_a.y:.0f} pt from the top: {texts}"
     if len(a) != len(b):

@@ -133,15 +133,10 @@ def tool(
 
     def decorator(fn: Callable[..., Any]) -> Tool:
         doc = inspect.getdoc(fn) or ""
-        paragraphs = split_paragraphs(doc)
+        paragraphs = [" ".join(paragraph.split()) for paragraph in doc.split("\n\n")]
         params = docstring_parser.parse(doc).params if "\nArgs:\n" in doc else []
         helps = [(p.arg_name, " ".join((p.description or "").split())) for p in params]
         text = "\n".join(p for p in paragraphs if not (helps and p.startswith("Args:")))
         return Tool(fn, name or fn.__name__, paragraphs[0], kind, text, tuple(helps))
 
     return decorator
-
-
-def split_paragraphs(text: str) -> list[str]:
-    """Returns the paragraphs of a text, each on one line."""
-    return [" ".join(paragraph.split()) for paragraph in text.split("\n\n")]

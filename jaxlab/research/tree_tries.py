@@ -108,9 +108,8 @@ def add_restore(context: Context, retraction: Json) -> Json:
     """
     undo = _prepare_undo(context, retraction["retracted"])
     warnings = [*retraction["warnings"], *undo.warnings]
-    script = Path(improvement.read_goal(context)["config"]).with_name(
-        name_script(context)
-    )
+    config = Path(improvement.read_goal(context)["config"])
+    script = config.with_name(name_script(context))
     if script.exists():
         warnings.append(f"{script.name} may run a retracted try; repeat `apply`")
     return retraction | _describe_undo(undo) | {"warnings": warnings}

@@ -118,9 +118,8 @@ def open(
     elif not events:
         raise ConfigError(f"{workspace} holds no study yet; name a config to improve")
     elif stored and not has_baseline and "running" not in study.runs.values():
-        baseline.create_study(
-            workspace, stored
-        )  # it failed, and the project may be fixed now
+        # It failed, and the project may be fixed now.
+        baseline.create_study(workspace, stored)
     while True:
         with _open_context(workspace) as context:
             try:

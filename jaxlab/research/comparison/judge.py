@@ -214,7 +214,11 @@ def _prepare_runs(
     """
     base, head = map(runner.set_up, pair)
     runtime.check_libraries(runner.options, plan)
-    logger.info(results.describe_budget(plan["looks"]))
+    looks = plan["looks"]
+    budget = f"the test takes {looks[0]} seeds, or {2 * looks[0]} runs"
+    if len(looks) > 1:
+        budget += f", and up to {looks[-1]} seeds while more can decide"
+    logger.info(budget)
     first = base, plan["seeds"][0]
     runner.run_all([first])
     record = f"runs/{name_run(*first)}/outputs.json"

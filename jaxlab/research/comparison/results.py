@@ -2,7 +2,6 @@
 
 import json
 import math
-from collections.abc import Sequence
 from pathlib import Path
 
 from jaxlab.research.comparison import merge, sides, summary
@@ -14,14 +13,6 @@ from jaxlab.research.statistics.hypothesis_tests import Verdict
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import StoredPlan
 from jaxlab.research.types import Json, ToolError
-
-
-def describe_budget(looks: Sequence[int]) -> str:
-    """Returns the line that announces a test's runs."""
-    budget = f"the test takes {looks[0]} seeds, or {2 * looks[0]} runs"
-    if len(looks) > 1:
-        budget += f", and up to {looks[-1]} seeds while more can decide"
-    return budget
 
 
 def are_identical(workspace: Workspace, plan: StoredPlan, count: int) -> bool:

@@ -119,10 +119,7 @@ def _measure_test(ws: Workspace, plan: StoredPlan) -> Json:
         return design
     return design | {
         "difference": analysis.finite_or_none(verdict.mean),
-        "interval": [
-            analysis.finite_or_none(verdict.low),
-            analysis.finite_or_none(verdict.high),
-        ],
+        "interval": [analysis.finite_or_none(x) for x in (verdict.low, verdict.high)],
         "level": analysis.finite_or_none(verdict.level),
         "caveats": analysis.list_row_caveats(ws, plan),
         "p": analysis.finite_or_none(verdict.p),

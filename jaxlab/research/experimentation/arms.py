@@ -13,7 +13,7 @@ import re
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -402,17 +402,11 @@ def _launch_trainer(
     }
 
 
-def _absolute_paths(config: Mapping[str, Any]) -> list[Path]:
+def _absolute_paths(config: object) -> list[Path]:
     """Returns the config's strings that are absolute paths."""
-    return [Path(text) for text in _iter_strings(config) if os.path.isabs(text)]
-
-
-def _iter_strings(value: object) -> Iterator[str]:
-    if isinstance(value, dict):
-        for inner in value.values():
-            yield from _iter_strings(inner)
-    elif isinstance(value, str):
-        yield value
+    if isinstance(config, dict):
+        return [path for inner in config.values() for path in _absolute_paths(inner)]
+    return [Path(config)] if isinstance(config, str) and os.path.isabs(config) else []
 
 
 def _resolve_patched_arm(arm: Arm, context: Context) -> dict[str, Any]:
@@ -455,19 +449,15 @@ def resolve_arm(arm: Arm, context: Context) -> dict[str, Any]:
         resolved = _resolve_patched_arm(arm, context)
     else:
         resolved = _resolve_in_copy(arm, context, "none", {})
-    if "program" not in resolved:
-        return resolved
-    if snapshot := resolved.get("snapshot"):
-        resolved["outputs"] = _list_outputs(resolved, snapshot, context)
-    else:
-        resolved["outputs"] = None
+    if "program" in resolved:
+        resolved["outputs"] = _list_outputs(resolved, context)
     return resolved
 
 
-def _list_outputs(
-    resolved: Mapping[str, Any], snapshot: Mapping[str, Any], context: Context
-) -> list[str] | None:
+def _list_outputs(resolved: Mapping[str, Any], context: Context) -> list[str] | None:
     """Returns the patterns of what a snapshot's program writes, if they are known."""
+    if not (snapshot := resolved.get("snapshot")):
+        return None
     learned = outputs.list_baseline_patterns(context.events(), snapshot["root"])
     if is_led_by_user(context.options):  # `open` has recorded the declared ones too
         return learned
@@ -546,8 +536,10 @@ def _resolve_config(
                 field = SYNONYMS[name].replace("-", "_")
                 raise ToolError(f"arm {arm.name}: the field {name} is called {field}")
         # Values become arguments of the trainer, where a flag could set any field.
-        is_flag = isinstance(value, str) and value.startswith("-")
-        is_forbidden = is_flag or (_is_path(value) and not is_led_by_user(options))
+        text = value if isinstance(value, str) else ""
+        is_flag = text.startswith("-")
+        is_path = "/" in text or ".." in text or text.startswith("~")
+        is_forbidden = is_flag or (is_path and not is_led_by_user(options))
         if not isinstance(value, str | int | float | bool) or is_forbidden:
             raise ToolError(f"arm {arm.name}: a plan may not set {name} to {value!r}")
         if "[redacted]" in str(value):
@@ -654,10 +646,3 @@ def to_flags(name: str, value: object) -> list[str]:
         leaf = leaf if value else f"no-{leaf}"
         return [f"--{parents}.{leaf}" if parents else f"--{leaf}"]
     return [f"--{name}", str(value)]
-
-
-def _is_path(value: object) -> bool:
-    """Returns whether a value could be taken for a file path."""
-    return isinstance(value, str) and (
-        "/" in value or ".." in value or value.startswith("~")
-    )

@@ -51,20 +51,18 @@ def append_flags(
     for name, value in values.items():
         if name in used:
             continue
+        # As a word of its own, argparse would reject a value such as -1e-05.
+        text = format_value(value)
+        is_like_flag = text.startswith("-") and not _NEGATIVE_NUMBER.fullmatch(text)
         form = flags
         if name in switches:
             form = "{value}"
-        elif flags == DEFAULT_FLAGS and _looks_like_flag(format_value(value)):
+        elif flags == DEFAULT_FLAGS and is_like_flag:
             form = "--{name}={value}"
         for word in shlex.split(form):
             word = word.replace("{name}", name)
             command.append(word.replace("{value}", f"{{{name}}}"))
     return command
-
-
-def _looks_like_flag(text: str) -> bool:
-    """Returns whether argparse would reject a value as a word of its own, as -1e-05."""
-    return text.startswith("-") and not _NEGATIVE_NUMBER.fullmatch(text)
 
 
 def set_switches(

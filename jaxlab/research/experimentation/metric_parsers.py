@@ -339,9 +339,7 @@ def _parse_fields(row: Fields, metric: str = "", decimal: str = "") -> dict[str,
             mark = "."  # a count has no decimals, so its comma separates thousands
         with contextlib.suppress(ValueError):
             number = _parse_value(value, mark)
-            numbers[name] = (
-                number if math.isfinite(number) else _name_non_finite(number)
-            )
+            numbers[name] = number if math.isfinite(number) else json.dumps(number)
     return numbers
 
 
@@ -351,9 +349,3 @@ def _find_unit(counter: str) -> str:
 
 def _is_counter(name: str) -> bool:
     return bool(_BUDGET.fullmatch(name)) and not _NOT_BUDGET.search(name)
-
-
-def _name_non_finite(value: float) -> str:
-    if math.isnan(value):
-        return "NaN"
-    return "Infinity" if value > 0 else "-Infinity"

@@ -152,7 +152,13 @@ def _resolve_with_data(arm: Arm, context: Context) -> dict[str, Any]:
 def list_changed_inputs(
     context: Context, plan: StoredPlan, name: str, kinds: Sequence[str] = ALL_INPUTS
 ) -> list[str]:
-    """Returns the inputs of a plan's arm that have changed since its registration."""
+    """Returns the inputs of a plan's arm that have changed since its registration.
+
+    In a study that the built-in agents lead, the list is always empty. The results of
+    their tool calls must not depend on the project's files, which a replay lacks.
+    """
+    if not is_led_by_user(context.options):
+        return []
     stored = plan["resolved"][name]
     (arm,) = (Arm(**arm) for arm in plan["arms"] if arm["name"] == name)
     current = _resolve_with_data(arm, context)["data"]

@@ -22,13 +22,11 @@ from jaxlab.research.patching import outputs, patches, untracked
 
 def list_declared(resolved: Mapping[str, Any]) -> list[Path]:
     """Returns the inputs that an arm names, as paths in the user's working tree."""
-    file = Path(resolved["program"]["file"])
+    program = load_program(Path(resolved["program"]["file"]))
     root, live = locate_project(resolved)
-    data = list_data(load_program(file), live)
+    data = list_data(program, live)
     patterns = resolved.get("outputs") or []
-    declared = program_files.declared_inputs(
-        load_program(file), live, resolved["config"]
-    )
+    declared = program_files.declared_inputs(program, live, resolved["config"])
     return [
         path
         for path in map(_normalize, declared)

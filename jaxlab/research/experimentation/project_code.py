@@ -34,12 +34,6 @@ def hash_projects(plan: Resolution) -> dict[str, str]:
     return hashes
 
 
-def list_changes(old: Mapping[str, str], new: Mapping[str, str]) -> list[str]:
-    """Names the code that differs between two results of `hash_projects`."""
-    changed = [file for file in old if file in new and old[file] != new[file]]
-    return sorted(f"the project of {Path(file).name}" for file in changed)
-
-
 def hash_scripts(folder: Path, output_patterns: Iterable[str] = ()) -> str:
     """Hashes the scripts and modules in a folder and below it."""
     names = _list_folder(folder, [*output_patterns])

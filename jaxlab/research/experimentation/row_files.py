@@ -271,10 +271,6 @@ def _mse(targets: Numbers, predictions: Numbers, weights: Numbers) -> float:
     return _average(((t - p) ** 2 for t, p in pairs), weights)
 
 
-def _rmse(targets: Numbers, predictions: Numbers, weights: Numbers) -> float:
-    return math.sqrt(_mse(targets, predictions, weights))
-
-
 def _r2(targets: Numbers, predictions: Numbers, weights: Numbers) -> float:
     means = [_average(targets, weights)] * len(targets)
     # Roundoff in the mean would give equal targets a variance.
@@ -319,7 +315,7 @@ def _macro_f1(targets: Numbers, predictions: Numbers, weights: Numbers) -> float
 
 
 _FORMULAS: dict[str, Callable[[Numbers, Numbers, Numbers], float]] = {
-    "rmse": _rmse,
+    "rmse": lambda *columns: math.sqrt(_mse(*columns)),
     "r2": _r2,
     "auc": _auc,
     "f1": _f1,

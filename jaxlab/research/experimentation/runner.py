@@ -33,7 +33,7 @@ from jaxlab.research.experimentation import (
     worker,
 )
 from jaxlab.research.patching import patches
-from jaxlab.research.statistics import analysis, hypothesis_tests
+from jaxlab.research.statistics import analysis
 from jaxlab.research.storage.journal import hash_json
 from jaxlab.research.storage.state import find_denials, fold_events
 from jaxlab.research.storage.workspace import Workspace
@@ -181,7 +181,10 @@ def execute_plan(context: Context, plan: int, retry: bool = False) -> Result:
         if is_new and "recorded" not in context.options:
             runtime.check_libraries(context.options, body)
         verdicts = analysis.compute_verdicts(context.workspace, body)
-        _record_look(context, plan, k, verdicts)
+        looks = [e.data for e in context.events() if e.kind == "look"]
+        if not any(look["plan"] == plan and look["look"] == k for look in looks):
+            outcomes = {name: v.found for name, v in verdicts.items()}
+            context.record("look", plan=plan, look=k, found=outcomes)
         if analysis.is_over(verdicts.values()):
             break
     value = {"plan": plan} | analysis.summarize_briefly(context.workspace, body)
@@ -553,15 +556,6 @@ def _write_result(workspace: Workspace, run: str, status: str, reason: str) -> N
     worker.write_result(folder, spec, time.time(), status, reason, -1, 0, 0.0)
 
 
-def _record_look(
-    context: Context, plan: int, k: int, verdicts: dict[str, hypothesis_tests.Verdict]
-) -> None:
-    looks = [e.data for e in context.events() if e.kind == "look"]
-    if not any(look["plan"] == plan and look["look"] == k for look in looks):
-        outcomes = {name: v.found for name, v in verdicts.items()}
-        context.record("look", plan=plan, look=k, found=outcomes)
-
-
 @tool("pure")
 def run_status(context: Context, plan: int | None = None) -> dict[str, Any]:
     """Returns each plan's run counts, test results and live metrics.
@@ -578,9 +572,8 @@ def run_status(context: Context, plan: int | None = None) -> dict[str, Any]:
         live = {}
         for i, arm, run in preregistration.iter_runs(body):
             folder = context.workspace.root / "runs" / run
-            if analysis.read_result(context.workspace, run) is None and backend.running(
-                folder
-            ):
+            result = analysis.read_result(context.workspace, run)
+            if result is None and backend.running(folder):
                 rows = analysis.read_metrics(context.workspace, run)
                 live[run] = {"arm": arm, "seed": body["seeds"][i]} | (rows or [{}])[-1]
         summary = analysis.summarize(context.workspace, body)

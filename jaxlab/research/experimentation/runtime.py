@@ -105,7 +105,9 @@ def compare_plans(old: Resolution, new: Resolution) -> list[str]:
     """Returns the code, libraries and variables known to differ between two plans."""
     if "environment" not in old or "environment" not in new:
         return []
-    code = project_code.list_changes(old.get("projects", {}), new.get("projects", {}))
+    before, after = (plan.get("projects", {}) for plan in (old, new))
+    changed = [file for file in before if file in after and before[file] != after[file]]
+    code = sorted(f"the project of {Path(file).name}" for file in changed)
     return code + input_hashes.list_changes(old["environment"], new["environment"])
 
 

@@ -11,7 +11,7 @@ import re
 import shutil
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from jaxlab.errors import UserError
 from jaxlab.research.experimentation import program_files, program_inputs
@@ -36,14 +36,6 @@ OUTSIDE_GIT = (
     "{file} is in no git checkout: only settings can vary, and a program runs in a "
     "folder that has only its `files` and `data`; run git init and git add there"
 )
-
-
-class NewOutputs(NamedTuple):
-    """The outputs that a program's runs have shown."""
-
-    patterns: list[str]
-    leftovers: list[str]
-    """The outputs that existed before the runs, because a manual run had left them."""
 
 
 def open_repository(workspace: Workspace, snapshot: Mapping[str, Any]) -> Repository:
@@ -173,13 +165,16 @@ def refresh(workspace: Workspace, events: Sequence[Event]) -> None:
 
 def find_outputs(
     context: Context, resolved: Mapping[str, Any], runs: Sequence[str]
-) -> NewOutputs:
-    """Returns the outputs of these runs that the study has not recorded yet."""
+) -> tuple[list[str], list[str]]:
+    """Returns the patterns of these runs' unrecorded outputs, and their leftovers.
+
+    Leftovers existed before the runs, because a manual run had left them.
+    """
     root, live = program_inputs.locate_project(resolved)
     known = outputs.list_baseline_patterns(context.events(), str(root)) or []
     written = outputs.read_written(context.workspace, runs)
     if all(outputs.find_output(name, known) for name in written):
-        return NewOutputs([], [])
+        return [], []
     file = Path(resolved["program"]["file"])
     data = program_inputs.list_data(load_program(file), live)
     stored = open_repository(context.workspace, resolved["snapshot"]).read_tree(BASE)
@@ -190,7 +185,7 @@ def find_outputs(
     patterns = [p for p in outputs.to_patterns(written, sources) if p not in known]
     hashes = program_inputs.read_hashes(resolved) or {}
     given = [*stored, *hashes.get("copied", ()), *hashes.get("shared", ())]
-    return NewOutputs(patterns, _select_leftovers(given, patterns, root, data))
+    return patterns, _select_leftovers(given, patterns, root, data)
 
 
 def revise(workspace: Workspace, snapshot: Snapshot, omitted: Sequence[str]) -> None:

@@ -70,13 +70,13 @@ class _StageResult(NamedTuple):
 class _StageRunner:
     """Runs a run's commands, which share its limits on wall time, memory and disk."""
 
-    def __init__(
-        self, folder: Path, limits: dict[str, Any], signals: list[int]
-    ) -> None:
+    def __init__(self, folder: Path, limits: dict[str, Any]) -> None:
+        self.signals: list[int] = []  # those received from now on, which stop the run
+        for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+            signal.signal(signum, lambda received, _: self.signals.append(received))
         self.peak_memory = 0
         self._folder = folder
         self._limits = limits
-        self._signals = signals
         self._started = time.monotonic()
         self._copied_bytes = _disk_usage(folder / "tree")  # the run did not write these
 
@@ -104,18 +104,17 @@ class _StageRunner:
 
     def _watch(self, child: subprocess.Popen) -> tuple[str, str] | None:
         """Waits for the child's exit, a signal, or an exceeded limit's verdict."""
+        limits = self._limits
         interval = 0.01  # short at first, so that a brief run is also measured
-        while _wait(child, interval) is None and not self._signals:
+        while _wait(child, interval) is None and not self.signals:
             memory = sum(_descendants(child).values())
             self.peak_memory = max(self.peak_memory, memory)
-            verdict = _check_limits(
-                self._limits,
-                seconds=time.monotonic() - self._started,
-                memory=self.peak_memory,
-                disk=_disk_usage(self._folder) - self._copied_bytes,
-            )
-            if verdict:
-                return verdict
+            if time.monotonic() - self._started > limits["wall"]:
+                return "timeout", f"took more than {limits['wall']:g} s"
+            if self.peak_memory > limits["memory"]:
+                return "failed", f"used more than {limits['memory']} bytes of memory"
+            if _disk_usage(self._folder) - self._copied_bytes > limits["disk"]:
+                return "failed", f"wrote more than {limits['disk']} bytes"
             interval = min(2 * interval, 0.5)
         return None
 
@@ -132,9 +131,9 @@ def main(folder: Path) -> None:
         return
     write_process_file(folder, os.getpid(), _start_ticks())
     spec = json.loads((folder / "spec.json").read_text())
-    signals = _catch_stop_signals()
     started = time.time()
-    runner = _StageRunner(folder, spec["limits"], signals)
+    runner = _StageRunner(folder, spec["limits"])
+    signals = runner.signals
     _set_environment(spec)
     _prctl(_PR_SET_CHILD_SUBREAPER, 1)  # orphans and daemons remain its descendants
     reads = spec.get("reads")
@@ -152,7 +151,8 @@ def main(folder: Path) -> None:
     stage = runner.run(spec)
     # Read before scoring, which replaces the program's own metrics.
     if reads and reads["metric"]:
-        extra["budget"] = _read_budget(folder, spec)
+        logged = {folder / "stdout.log": "output", _locate(reads): reads["kind"]}
+        extra["budget"] = metric_parsers.read_budget(spec["config"], logged)
         extra |= _store_curves(folder, spec, stage.log_offset)
     violation = _check_guarded(guarded)
     verdict = stage.verdict or violation
@@ -206,26 +206,11 @@ def main(folder: Path) -> None:
                 shutil.rmtree(parent / "checkpoints", ignore_errors=True)
 
 
-def _catch_stop_signals() -> list[int]:
-    """Returns a list to which each later SIGTERM, SIGINT or SIGHUP is appended."""
-    signals: list[int] = []
-    for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-        signal.signal(signum, lambda received, _: signals.append(received))
-    return signals
-
-
 def _set_environment(spec: dict[str, Any]) -> None:
     """Sets this process's environment variables, which the commands inherit."""
     os.environ.update(spec.get("gpus", {}) | spec.get("variables", {}))
     for name in spec.get("unset", ()):
         os.environ.pop(name, None)
-
-
-def _read_budget(folder: Path, spec: dict[str, Any]) -> Any:
-    """Returns the result's `budget`, from a program's log and its file of metrics."""
-    reads = spec["reads"]
-    outputs = {folder / "stdout.log": "output", _locate(reads): reads["kind"]}
-    return metric_parsers.read_budget(spec["config"], outputs)
 
 
 def _store_curves(
@@ -384,18 +369,6 @@ def _redact(text: str, secrets: list[str]) -> str:
     for secret in secrets:
         text = text.replace(secret, "[redacted]")
     return text
-
-
-def _check_limits(
-    limits: dict[str, Any], seconds: float, memory: int, disk: int
-) -> tuple[str, str] | None:
-    if seconds > limits["wall"]:
-        return "timeout", f"took more than {limits['wall']:g} s"
-    if memory > limits["memory"]:
-        return "failed", f"used more than {limits['memory']} bytes of memory"
-    if disk > limits["disk"]:
-        return "failed", f"wrote more than {limits['disk']} bytes"
-    return None
 
 
 def _remove(path: Path, name: Path) -> None:

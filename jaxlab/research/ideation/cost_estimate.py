@@ -79,12 +79,9 @@ def measure_cpu_flops(size: int = 512) -> float:
 def format_cost(context: Context, runs: Sequence[int], seconds: float | None) -> str:
     """Formats a cost such as "12 to 46 runs, about 180 s to 12 min"."""
     low, high = min(runs), max(runs)
+    text = "1 run" if low == 1 else f"{low} runs"
     if low < high:
         text = f"{low} to {high} runs"
-    elif low == 1:
-        text = "1 run"
-    else:
-        text = f"{low} runs"
     if seconds is None:
         return f"{text}; how long one takes is known after the first"
     concurrency = runner.max_concurrent_runs(context.options)

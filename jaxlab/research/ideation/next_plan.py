@@ -432,7 +432,9 @@ def _propose_amendment(
         baseline = reference if reference in names else names[0]
         changes["comparisons"] = _comparisons_with(baseline, names)
         # A baseline that is chosen when results are known needs fresh seeds.
-        if reference not in names and _has_results(context, body):
+        runs = itertools.chain.from_iterable(body["runs"].values())
+        has_results = any(analysis.has_finished(context.workspace, x) for x in runs)
+        if reference not in names and has_results:
             first = max(body["seeds"]) + 1
             changes["seeds"] = list(range(first, first + len(body["seeds"])))
     return {"next": "amend", "plan_number": n, "why": request, "changes": changes}
@@ -488,12 +490,6 @@ def _amend_arms(
             "FIELD=VALUE', 'also compare CONFIG' and 'drop ARM'"
         )
     return arms, factors
-
-
-def _has_results(context: Context, plan: StoredPlan) -> bool:
-    """Returns whether any run of a plan has finished."""
-    runs = itertools.chain.from_iterable(plan["runs"].values())
-    return any(analysis.has_finished(context.workspace, run) for run in runs)
 
 
 TOOLS = (follow_up,)

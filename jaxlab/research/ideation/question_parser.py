@@ -252,7 +252,8 @@ def _check_against_arms(text: str, arms: list[Arm], context: Context) -> None:
 
 def read_settings(text: str) -> dict[str, Any]:
     """Returns a list of NAME=VALUE; `QuestionError` if any of it would be dropped."""
-    settings = dict(pairs := parse_settings(text))
+    pairs = _SETTING.findall(text)
+    settings = {name: _parse_literal(value) for name, value in pairs}
     rest = re.sub(
         r"\b(?:and|at|with)\b|[,;.!?]", " ", _SETTING.sub(" ", text), flags=re.I
     )
@@ -270,11 +271,6 @@ def _parse_values(text: str) -> list[int | float | str]:
     if has_thousands or any(" " in item for item in items):
         raise QuestionError(f"cannot read the values {text!r}; write them as 500, 2000")
     return [_parse_literal(item) for item in items if item]
-
-
-def parse_settings(text: str) -> list[tuple[str, Any]]:
-    """Returns (name, value) for each NAME=VALUE in a text."""
-    return [(k, _parse_literal(v)) for k, v in _SETTING.findall(text or "")]
 
 
 def _parse_literal(text: str) -> int | float | str:
@@ -373,10 +369,11 @@ def _comparison_arms(
 
 def resolve_config(word: str, context: Context) -> str:
     """Returns the path of the config that `word` names."""
+    user_configs = context.options.get("configs", ())
     if word.endswith((".py", ".toml")) or "/" in word:
-        user_configs = context.options.get("configs", ())
         return next((c for c in user_configs if Path(c).name == Path(word).name), word)
-    stems = _available_configs(context)
+    stems = {name: f"configs/{name}{p.suffix}" for name, p in configs_by_name().items()}
+    stems |= {Path(c).stem: str(c) for c in user_configs}
     matches = [s for s in stems if word.lower() == s.lower()]
     # A config that came after the study must not make its question ambiguous.
     later = shipped_configs().keys() - context.options.get("shipped_configs", stems)
@@ -386,11 +383,6 @@ def resolve_config(word: str, context: Context) -> str:
         problem = "several configs" if matches else "no config"
         raise QuestionError(f"{word!r} names {problem}; there are {', '.join(listed)}")
     return stems[matches[0]]
-
-
-def _available_configs(context: Context) -> dict[str, str]:
-    stems = {name: f"configs/{name}{p.suffix}" for name, p in configs_by_name().items()}
-    return stems | {Path(c).stem: str(c) for c in context.options.get("configs", ())}
 
 
 def config_fields(config: str, context: Context) -> dict[str, Any]:

@@ -2,7 +2,7 @@
 
 import shutil
 import tempfile
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 
 from jaxlab.research.patching import patches
@@ -33,17 +33,13 @@ def diff_folders(old: Path, new: Path, names: Collection[str]) -> str:
     """Returns the unified diff of the named text files, which may be missing."""
     with tempfile.TemporaryDirectory() as scratch:
         folder = Path(scratch)
-        _copy_files(old, folder / "a", names)
-        _copy_files(new, folder / "b", names)
+        for source, target in (old, folder / "a"), (new, folder / "b"):
+            target.mkdir()
+            for name in names:
+                if (source / name).is_file():
+                    (target / name).parent.mkdir(parents=True, exist_ok=True)
+                    shutil.copy(source / name, target / name)
         flags = "--no-index --no-prefix --no-renames --no-color --no-ext-diff -U3"
         flags += " --no-textconv --text --output=diff"  # a pipe would lose CRLF
         patches.run_git(["diff", *flags.split(), "a", "b"], folder)
         return (folder / "diff").read_bytes().decode()
-
-
-def _copy_files(source: Path, target: Path, names: Iterable[str]) -> None:
-    target.mkdir()
-    for name in names:
-        if (source / name).is_file():
-            (target / name).parent.mkdir(parents=True, exist_ok=True)
-            shutil.copy(source / name, target / name)

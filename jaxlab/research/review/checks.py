@@ -248,10 +248,7 @@ def _matches_plan(planned: dict[str, Any], actual: dict[str, Any]) -> bool:
         kept = {k: None if model.get(k, 0) is None else v for k, v in filled.items()}
         actual = actual | {"model": kept}
     # A patch is applied to the code; the trainer has no such field.
-    return (
-        planned == actual
-        or {k: v for k, v in planned.items() if k != "patch"} == actual
-    )
+    return actual in (planned, {k: v for k, v in planned.items() if k != "patch"})
 
 
 def _check_budgets(workspace: Workspace, plan: StoredPlan, n: int) -> Iterator[str]:
@@ -291,9 +288,8 @@ def check_method(workspace: Workspace, events: Events) -> Iterator[str]:
                 yield f"runs/{run}/spec.json: its hash is another"
             if workspace.exists(f"runs/{run}/config.json"):
                 actual = workspace.read_json(f"runs/{run}/config.json")
-                if not _matches_plan(
-                    config, {k: v for k, v in actual.items() if k != "out"}
-                ):
+                actual = {k: v for k, v in actual.items() if k != "out"}
+                if not _matches_plan(config, actual):
                     yield f"run {run} did not train what plan {n} says"
 
 

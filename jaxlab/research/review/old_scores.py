@@ -6,9 +6,7 @@ Such a study still verifies, since its paper states what its runs recorded.
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from jaxlab.research.experimentation import (
-    metric_parsers,
-)
+from jaxlab.research.experimentation import metric_parsers
 from jaxlab.research.experimentation.program_schema import load_program
 from jaxlab.research.patching import patches
 from jaxlab.research.statistics import analysis, history

@@ -6,6 +6,7 @@ changes for which the journal was rewritten. See `stored_paper` for the papers o
 versions.
 """
 
+import contextlib
 import dataclasses
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -58,7 +59,9 @@ def verify(root: str | Path) -> Report:
         return Report((f"journal: {error}",))
     findings = [f"journal: {line}" for line in _check_file_hashes(workspace, events)]
     runs = len(list((workspace.root / "runs").glob("*/result.json")))
-    warnings = _list_warnings(workspace)
+    warnings = ()
+    with contextlib.suppress(*checks.READ_ERRORS):  # a gate reports the file
+        warnings = tuple(old_scores.list_warnings(workspace))
     if _precedes_paper(workspace, events):
         if preregistration.registration_events(events):
             # Without agents' events, G2 accepts a plan that is still running.
@@ -74,15 +77,10 @@ def verify(root: str | Path) -> Report:
     findings += [f"{r.gate}: {finding}" for r in results for finding in r.findings]
     # An outdated paper explains the others.
     findings.sort(key=lambda line: not line.endswith("write the paper again"))
-    n_facts = len(_ledger_or_empty(workspace))
+    n_facts = 0
+    with contextlib.suppress(*checks.READ_ERRORS):
+        n_facts = len(facts.load_ledger(workspace))
     return Report(tuple(dict.fromkeys(findings)), n_facts, runs, warnings)
-
-
-def _list_warnings(workspace: Workspace) -> tuple[str, ...]:
-    try:
-        return tuple(old_scores.list_warnings(workspace))
-    except checks.READ_ERRORS:  # a gate reports the file
-        return ()
 
 
 def _precedes_paper(workspace: Workspace, events: Sequence[Event]) -> bool:
@@ -102,10 +100,3 @@ def _check_file_hashes(workspace: Workspace, events: Sequence[Event]) -> Iterato
             yield f"{path} is missing"
         elif workspace.ref(path).sha256 != sha:
             yield f"{path} was changed since it was written"
-
-
-def _ledger_or_empty(workspace: Workspace) -> dict[str, Any]:
-    try:
-        return facts.load_ledger(workspace)
-    except checks.READ_ERRORS:
-        return {}

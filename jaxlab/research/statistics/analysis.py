@@ -131,7 +131,9 @@ def describe_rows(workspace: Workspace, plan: StoredPlan) -> row_scores.Record:
     """Describes the rows that a plan tests on; {} if the runs scored different rows."""
     runs = [run for runs in plan["runs"].values() for run in runs if plan.get("rows")]
     records = [(read_result(workspace, run) or {}).get("row_scores") for run in runs]
-    return row_scores.find_shared_record([record for record in records if record])
+    records = [record for record in records if record]
+    kinds = {(r["count"], r["ids"], r.get("statistic", "mean")) for r in records}
+    return records[0] if len(kinds) == 1 else {}
 
 
 def count_rows(workspace: Workspace, plan: StoredPlan) -> int:
@@ -317,9 +319,8 @@ def summarize_briefly(workspace: Workspace, plan: StoredPlan) -> dict[str, Any]:
     statuses = run_statuses(workspace, plan).values()
     counts = dict(collections.Counter(status for row in statuses for status in row))
     outcomes = {name: v["found"] for name, v in full["verdicts"].items()}
-    stage = plan["stage"]
-    over = full["over"]
-    summary = {"stage": stage, "over": over, "runs": counts, "found": outcomes}
+    summary = {name: full[name] for name in ("stage", "over")}
+    summary |= {"runs": counts, "found": outcomes}
     n_seeds = max(plan["looks"][: full["looks_taken"]], default=0)
     table = {arm: v[:n_seeds] for arm, v in metric_by_arm(workspace, plan).items()}
     summary["values"] = {arm: [*map(round_metric, v)] for arm, v in table.items()}

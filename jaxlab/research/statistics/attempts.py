@@ -101,12 +101,6 @@ def find_incumbent(attempts: Sequence[Attempt]) -> Attempt:
     return next(attempt for attempt in lineage if not attempt.retracted)
 
 
-def list_data_changes(workspace: Workspace) -> dict[int, list[str]]:
-    """Returns the changed inputs, by the number of the first try that ran on them."""
-    events = workspace.read_events()
-    return {e.data["n"]: e.data["inputs"] for e in events if e.kind == "data_change"}
-
-
 def list_attempts(workspace: Workspace) -> list[Attempt]:
     """Returns a study's attempts, in order."""
     return fold_attempts(workspace.read_events())

@@ -285,10 +285,8 @@ def budget_mismatch(
         return None
     low = min(usage, key=lambda x: usage[x])
     high = max(usage, key=lambda x: usage[x])
-    if usage[high] <= usage[low] * (
-        1 + (TIME_TOLERANCE if resource == "time" else 1e-9)
-    ):
-        return None
     least = usage[low]
     most = usage[high]
+    if most <= least * (1 + (TIME_TOLERANCE if resource == "time" else 1e-9)):
+        return None
     return f"at equal {resource}, {low} took {least:.6g} and {high} {most:.6g}"

@@ -18,12 +18,6 @@ Record = Mapping[str, Any]
 have neither `statistic` nor `groups`."""
 
 
-def find_shared_record(records: Sequence[Record]) -> Record:
-    """Returns a record that describes the rows of all runs; {} if their rows differ."""
-    kinds = {(r["count"], r["ids"], r.get("statistic", "mean")) for r in records}
-    return records[0] if len(kinds) == 1 else {}
-
-
 def contrast_rows(
     workspace: Workspace,
     comparisons: Sequence[Mapping[str, Any]],
@@ -40,7 +34,7 @@ def contrast_rows(
         comparisons: a plan's comparisons.
         runs: its runs by arm, in seed order.
         records: those of the runs that succeeded, by run.
-        shared: the result of `find_shared_record`.
+        shared: the result of `analysis.describe_rows`.
     """
     for run, record in records.items():
         if workspace.ref(_path(run)).sha256 != record["sha256"]:

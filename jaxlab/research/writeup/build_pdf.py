@@ -163,7 +163,9 @@ def set_section(context: Context, title: str, blocks: list[dict[str, Any]]) -> R
         if title in titles and blocks:
             document["sections"][titles.index(title)] = section
         elif blocks:
-            index = _insertion_index(titles, title)
+            order = SECTION_ORDER
+            later = order[order.index(title) + 1 :] if title in order else ()
+            index = next((i for i, t in enumerate(titles) if t in later), len(titles))
             document["sections"].insert(index, section)
         else:
             sections = document["sections"]
@@ -177,12 +179,6 @@ def set_section(context: Context, title: str, blocks: list[dict[str, Any]]) -> R
 
 SECTION_ORDER = ("Introduction", "Related work", "Method", "Results", "Follow-up")
 SECTION_ORDER += ("Discussion", "Limitations", "Runs")
-
-
-def _insertion_index(titles: list[str], title: str) -> int:
-    order = SECTION_ORDER
-    later = order[order.index(title) + 1 :] if title in order else ()
-    return next((i for i, t in enumerate(titles) if t in later), len(titles))
 
 
 @tool("idempotent")

@@ -31,10 +31,6 @@ class Retractions:
         tries = self._find_in_plan(fact["inputs"][0].removeprefix("plan:"))
         return [a for a in tries if fact["selector"].get("arm", a.arm) == a.arm]
 
-    def find_in_claim(self, claim: str) -> list[Attempt]:
-        """Returns the retracted tries in the claim "PLAN/NAME"."""
-        return self._find_in_plan(claim.partition("/")[0])
-
     def find_in_figure(self, name: str) -> list[Attempt]:
         """Returns the retracted tries in a plan's figure, such as "arms-p4"."""
         match = re.match(r"(?!script-)\w+-p(\d+)", name)
@@ -51,7 +47,8 @@ class Retractions:
     ) -> Iterator[str]:
         """Yields a finding for each of a paper's results that is retracted."""
         uses = {f"{{fact:{fact['id']}}}": self.find_in_fact(fact) for fact in facts}
-        uses |= {f"{{claim:{claim}}}": self.find_in_claim(claim) for claim in claims}
+        for claim in claims:
+            uses[f"{{claim:{claim}}}"] = self._find_in_plan(claim.partition("/")[0])
         uses |= {f"the figure {name}": self.find_in_figure(name) for name in figures}
         for use, tries in uses.items():
             if tries:

@@ -91,11 +91,6 @@ _THIS_STUDY = re.compile(
 )
 
 
-def split_sentences(text: str) -> list[str]:
-    """Splits a text into sentences, never inside a `{kind:id}` placeholder."""
-    return re.split(r"(?<=[.!?;])\s+(?![^{}]*\})", text)
-
-
 def is_cited_finding(sentence: str, arms: frozenset[str] = frozenset()) -> bool:
     """Returns whether a sentence cites a source and mentions neither us nor `arms`."""
     kinds = {match[1] for match in PLACEHOLDER.finditer(sentence)}

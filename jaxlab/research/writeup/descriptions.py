@@ -74,20 +74,13 @@ def describe_data(workspace: Workspace, plan: NumberedPlan) -> str:
     if not plan["comparisons"]:
         return "on the exploration seeds"
     earlier = [preregistration.read_plan(workspace, n) for n in range(1, plan["n"])]
-    earlier = [other for other in earlier if _has_other_runs(workspace, other, plan)]
+    # Only plans with a finished run of their own count, which a denied one lacks.
+    shared = {run for runs in plan["runs"].values() for run in runs}
+    earlier = [x for x in earlier if history.finished_runs(workspace, {0: x}) - shared]
     seen = {seed for other in earlier for seed in other["seeds"]}
     if read_prior_knowledge(plan)["own"] or seen & set(plan["seeds"]):
         return f"on seeds shared with an earlier plan{data}"
     return f"on fresh seeds{data}"
-
-
-def _has_other_runs(workspace: Workspace, other: StoredPlan, plan: StoredPlan) -> bool:
-    """Returns whether the plan `other` has a finished run that `plan` does not include.
-
-    A plan that the user has denied has no such run.
-    """
-    shared = {run for runs in plan["runs"].values() for run in runs}
-    return bool(history.finished_runs(workspace, {0: other}) - shared)
 
 
 def describe_budgets(

@@ -18,7 +18,12 @@ def required_disclosures(workspace: Workspace) -> list[str]:
     tracked = {n: plan for n, plan in plans.items() if "before" in plan}  # not v1 plans
     if not tracked:
         return []
-    items = [_run_count(plans), *describe_earlier_studies(tracked)]
+    items = [total_runs_sentence(plans)]
+    active = [p for n, p in plans.items() if not history.amendment_of(plans, n)]
+    runs = [run for plan in active for arm in plan["runs"].values() for run in arm]
+    if len(set(runs)) < len(runs):
+        items[0] += " A run that several plans share appears under each of them."
+    items += describe_earlier_studies(tracked)
     items += describe_holdout(plans)
     if count := len(list(workspace.root.glob("failed/*/result.json"))):
         items.append(f"Failed runs that were retried, not counted above: {count}.")
@@ -44,16 +49,6 @@ def full_stop(text: str) -> str:
 def total_runs_sentence(plans: Plans) -> str:
     """Returns the sentence that gives the total number of finished runs."""
     return f"In all, {_fact(max(plans), 'made')} runs of this study have ended."
-
-
-def _run_count(plans: Plans) -> str:
-    text = total_runs_sentence(plans)
-    active = [p for n, p in plans.items() if not history.amendment_of(plans, n)]
-    rows = [plan["runs"].values() for plan in active]
-    runs = [run for row in rows for arm in row for run in arm]
-    if len(set(runs)) < len(runs):
-        text += " A run that several plans share appears under each of them."
-    return text
 
 
 def describe_holdout(plans: Plans) -> Iterator[str]:

@@ -89,18 +89,7 @@ Value = float | int | str
 Ledger = Mapping[str, Mapping[str, Any]]
 Spec = tuple[str, dict[str, Any]]
 _REDUCTIONS = {"mean": np.mean, "median": np.median, "min": np.min, "max": np.max}
-_VERDICT_FIELDS = (
-    "found",
-    "look",
-    "n",
-    "mean",
-    "low",
-    "high",
-    "p",
-    "p_adjusted",
-    "p_equivalence",
-    "level",
-)
+_VERDICT_FIELDS = [field.name for field in dataclasses.fields(hypothesis_tests.Verdict)]
 
 
 class CachedWorkspace(Workspace):
@@ -780,10 +769,8 @@ def _result_specs(workspace: Workspace, plan: StoredPlan) -> Iterator[Spec]:
         yield "contrast", {"comparison": comparison["name"]}
         weights = comparison["weights"]
         if sorted(weights.values()) == [-1, 1]:
-            yield (
-                "relative",
-                {"arms": sorted(weights, key=weights.__getitem__, reverse=True)},
-            )
+            arms = sorted(weights, key=weights.__getitem__, reverse=True)
+            yield "relative", {"arms": arms}
 
 
 def _optional_specs(workspace: Workspace, plan: StoredPlan) -> Iterator[Spec]:

@@ -108,7 +108,7 @@ def _round_statistic(cell: object) -> object:
 
 
 def _progress(workspace: Workspace, tries: Sequence[attempts.Attempt]) -> Table:
-    changes = attempts.list_data_changes(workspace)
+    changes = {e.data["n"] for e in workspace.read_events() if e.kind == "data_change"}
     rows = [
         TryRow(
             number=a.n,

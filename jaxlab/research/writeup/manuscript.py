@@ -39,7 +39,6 @@ def load_manuscript(workspace: Workspace) -> Document:
 def expand_claim(value: str, ledger: Ledger) -> list[Inline]:
     """Expands the claim "PLAN/NAME" into text and facts, or raises `ToolError`."""
     plan, verdict, arms = parse_claim(value, ledger)
-    f = {p: Inline("fact", verdict[p]) for p in verdict}
     metric = Inline("fact", require_fact(ledger, f"p{plan}.plan.metric"))
     outcome = ledger[verdict["found"]]["value"]
     contrast = f"p{plan}.contrast.{value.partition('/')[2]}"
@@ -70,9 +69,9 @@ def expand_claim(value: str, ledger: Ledger) -> list[Inline]:
         lead = _inlines(a, f" has a {outcome} ({quality}) ", metric, " than ", b)
     elif outcome == "equivalent":
         margin = Inline("fact", require_fact(ledger, f"p{plan}.plan.min_effect"))
-        lead = [a, Inline("text", " and "), b, Inline("text", " are equivalent in ")]
-        lead += [metric, Inline("text", " within "), margin, Inline("text", " (p ")]
-        lead += [f["p_equivalence"], Inline("text", ")")]
+        lead = _inlines(a, " and ", b, " are equivalent in ", metric)
+        p = Inline("fact", verdict["p_equivalence"])
+        lead += _inlines(" within ", margin, " (p ", p, ")")
     else:
         lead = _inlines("there is no detectable difference between ", a)
         lead += [Inline("text", " and "), b, Inline("text", " in "), metric]
@@ -183,11 +182,8 @@ def _iter_texts(document: Document) -> Iterator[object]:
 
 def check_schema(document: object) -> None:
     """Raises `ToolError`, with the location, if `document` violates the schema."""
-    if not isinstance(document, dict) or set(document) != {
-        "title",
-        "abstract",
-        "sections",
-    }:
+    keys = {"title", "abstract", "sections"}
+    if not isinstance(document, dict) or set(document) != keys:
         raise ToolError("a document has title, abstract and sections")
     for i, section in enumerate(document["sections"]):
         if not isinstance(section, dict) or set(section) != {"title", "blocks"}:

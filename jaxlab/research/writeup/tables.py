@@ -22,11 +22,6 @@ STATUS_TITLES = {
 """Column title of each run status, in column order."""
 
 
-def count_fact_id(n: int, status: str) -> str:
-    """Returns the id of the fact that counts plan `n`'s runs with a status."""
-    return f"p{n}.runs.{status.replace(' ', '_')}"
-
-
 def setting_cell(ledger: Ledger, n: int, arm: str, field: str) -> str:
     """Returns the table cell for an arm's value of a config field."""
     key = facts.fact_id(n, "setting", arm=arm, field=field)
@@ -52,18 +47,13 @@ def partition_fields(
     per_arm = {}
     shared = {}
     for field, label in labels.items():
-        if _is_shared(ledger, n, arms, field):
+        ids = [facts.fact_id(n, "setting", arm=arm, field=field) for arm in arms]
+        values = {ledger.get(id, {}).get("value") for id in ids}
+        if len(values) == 1 and None not in values:
             shared[field] = label
         else:
             per_arm[field] = label
     return per_arm, shared
-
-
-def _is_shared(ledger: Ledger, n: int, arms: list[str], field: str) -> bool:
-    """Returns whether the ledger has the same value of a field for all arms."""
-    ids = [facts.fact_id(n, "setting", arm=arm, field=field) for arm in arms]
-    values = {ledger.get(id, {}).get("value") for id in ids}
-    return len(values) == 1 and None not in values
 
 
 def settings_table(plan: StoredPlan, n: int, ledger: Ledger) -> list[Block]:

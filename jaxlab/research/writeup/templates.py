@@ -16,18 +16,6 @@ from jaxlab.research.writeup.facts import Ledger
 from jaxlab.research.writeup.tables import Block
 
 Section = tuple[str, list[Block]]
-SECTIONS = (
-    "title",
-    "abstract",
-    "introduction",
-    "related",
-    "method",
-    "results",
-    "follow-up",
-    "discussion",
-    "limits",
-    "runs",
-)
 UNTESTED_TEXT = "Too few runs finished for any test, so the question is open."
 CITATION_QUERIES = ("student", "holm", "landemets")
 """Queries for the templates' citations, to pass to `cite` before compiling."""
@@ -140,7 +128,8 @@ def _tested_comparisons(plan: StoredPlan, n: int, ledger: Ledger) -> list[str]:
 
 
 def _describe_outcomes(ledger: Ledger, n: int, complete: bool) -> str:
-    counts = {s: ledger[tables.count_fact_id(n, s)]["value"] for s in facts.STATUSES}
+    ids = {s: facts.fact_id(n, "runs", status=s) for s in facts.STATUSES}
+    counts = {s: ledger[ids[s]]["value"] for s in ids}
     done = f"{{fact:p{n}.runs.done}}"
     if counts["done"] + counts["planned"] == ledger[f"p{n}.runs"]["value"]:
         if not counts["planned"]:
@@ -153,7 +142,7 @@ def _describe_outcomes(ledger: Ledger, n: int, complete: bool) -> str:
     others = [s for s, count in counts.items() if count and s != "done"]
     titles = tables.STATUS_TITLES | ({} if complete else {"planned": "not run"})
     phrases = [f"{done} completed"]
-    phrases += [f"{titles[s]}: {{fact:{tables.count_fact_id(n, s)}}}" for s in others]
+    phrases += [f"{titles[s]}: {{fact:{ids[s]}}}" for s in others]
     return ", ".join(phrases)
 
 
@@ -354,3 +343,4 @@ _TEMPLATES: dict[str, Callable[[Workspace, Plans, int, Ledger], Section]] = {
     "limits": _limits,
     "runs": lambda *_: ("Runs", []),  # the appendix has them
 }
+SECTIONS = tuple(_TEMPLATES)

@@ -10,7 +10,7 @@ from jaxlab.research.statistics import analysis, attempts, history
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import Plans
 from jaxlab.research.writeup import caveats, descriptions, disclosures, tables
-from jaxlab.research.writeup.facts import Ledger
+from jaxlab.research.writeup.facts import Ledger, fact_id
 from jaxlab.research.writeup.markdown import program, supplement
 
 MAX_NAMED_ARMS = 8
@@ -79,7 +79,7 @@ def _summarize_tries(
 def _count_runs(ledger: Ledger, n: int) -> str:
     counts = []
     for status, title in _STATUS_TITLES.items():
-        fact = tables.count_fact_id(n, status)
+        fact = fact_id(n, "runs", status=status)
         if ledger.get(fact, {}).get("value"):
             counts.append(f"{{fact:{fact}}} {title}")
     return ", ".join(counts)

@@ -56,7 +56,8 @@ def lint(
         )
         if is_label or any(node.type == "image" for node in unit.children):
             context = everything
-        for sentence in claim_lint.split_sentences(text):
+        # No sentence ends inside a placeholder.
+        for sentence in re.split(r"(?<=[.!?;])\s+(?![^{}]*\})", text):
             problems += _check_sentence(sentence, context, ledger, names)
         findings += [f"{location}: {problem}" for problem in dict.fromkeys(problems)]
     return findings

@@ -35,10 +35,8 @@ def lint_markdown(
     ledger = facts.load_ledger(workspace)
     wanted = syntax.placeholders(parts, "fact")
     claims = (c.partition("/") for c in syntax.placeholders(parts, "claim"))
-    if not ledger or {
-        *wanted,
-        *(f"p{n}.verdict.{c}.found" for n, _, c in claims),
-    } - set(ledger):
+    needed = {*wanted, *(f"p{n}.verdict.{c}.found" for n, _, c in claims)}
+    if not ledger or needed - set(ledger):
         ledger = facts.refresh_facts(workspace, wanted)
     shown = syntax.list_floats(parts)["figure"]
     available = figures.select_available(workspace, shown)

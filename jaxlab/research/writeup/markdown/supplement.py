@@ -4,8 +4,7 @@ It is rendered from the plans and the journal, never stored in the manuscript, s
 author cannot leave anything out.
 """
 
-from collections.abc import Collection, Iterator, Mapping
-from typing import Any
+from collections.abc import Collection, Iterator
 
 from jaxlab.research.statistics import analysis, attempts, grouped, history, row_scores
 from jaxlab.research.storage.state import find_denials
@@ -75,10 +74,6 @@ def format_table(
     return [f"Table: {caption}", "\n".join(lines)]
 
 
-def _format_settings(settings: Mapping[str, Any]) -> str:
-    return ", ".join(f"{name}={value}" for name, value in settings.items())
-
-
 def _attempts_table(tries: list[attempts.Attempt], ledger: Ledger) -> list[str]:
     is_timed = any(attempt.step_seconds for attempt in tries)
     lineage = attempts.list_lineage(tries, tries[-1].n)
@@ -113,7 +108,8 @@ def _attempts_table(tries: list[attempts.Attempt], ledger: Ledger) -> list[str]:
 def _format_idea(attempt: attempts.Attempt, ledger: Ledger) -> str:
     """Returns a try's idea, with the settings, files and budget that it changed."""
     text = escape(attempt.idea)
-    changes = [_format_settings(attempt.settings), *attempt.files]
+    settings = [f"{name}={value}" for name, value in attempt.settings.items()]
+    changes = [", ".join(settings), *attempt.files]
     listed = "; ".join(change for change in changes if change)
     if listed:
         text += f" *({escape(listed)})*"
