@@ -10,6 +10,7 @@ import docstring_parser
 
 from jaxlab.research.storage.journal import Event
 from jaxlab.research.storage.workspace import Workspace
+from jaxlab.research.study_format import StudyFormat, read_format
 from jaxlab.research.types import Ref, ToolError
 
 
@@ -51,6 +52,11 @@ class Context:
         default=lambda: None, kw_only=True
     )
     """Raises if the caller of a verb has cancelled it; `start_run` checks this too."""
+
+    @property
+    def format(self) -> StudyFormat:
+        """The study's format."""
+        return read_format(self.options)
 
 
 @dataclasses.dataclass(frozen=True)

@@ -32,7 +32,6 @@ from jaxlab.research.statistics import (
 from jaxlab.research.storage.journal import Event, canonical_json
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import Plans, Resolution, StoredPlan
-from jaxlab.research.study_format import read_format
 from jaxlab.research.tool import Context, Result, tool
 from jaxlab.research.types import Arm, Comparison, Plan, Ref, ToolError
 
@@ -194,7 +193,7 @@ def uses_holdout(context: Context, resolved: Mapping[str, Any], metric: str) -> 
     """Returns whether any test of these arms is scored by their `holdout` commands."""
     programs = [arm.get("program", {}) for arm in resolved.values()]
     have_holdout = all("holdout" in x and x["metric"] == metric for x in programs)
-    return have_holdout and read_format(context.options).tests_on_holdout
+    return have_holdout and context.format.tests_on_holdout
 
 
 def _resolve_plan(context: Context, plan: Plan) -> StoredPlan:
