@@ -8,10 +8,10 @@ from pathlib import Path
 import chex
 import jax
 import numpy as np
-import orbax.checkpoint as ocp
 import pytest
 
 from jaxlab import config, storage
+from jaxlab.checkpoint import chunks
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.training import restore, saved_run, trained
 from tests.training.support.programs import MODEL, make_program, store_run
@@ -33,13 +33,13 @@ def first(tmp_path_factory):
 
 
 def test_only_the_weights_are_read_and_they_are_sharded(first, monkeypatch):
-    leaves, deserialize = set(), ocp.type_handlers.ArrayHandler.deserialize
+    leaves, fill = set(), chunks.LocalReader.fill
 
-    def record(handler, infos, args):
-        leaves.update(info.name.partition(".")[0] for info in infos)
-        return deserialize(handler, infos, args)
+    def record(reader, blocks):
+        leaves.update(block.leaf.partition(".")[0] for block in blocks)
+        fill(reader, blocks)
 
-    monkeypatch.setattr(ocp.type_handlers.ArrayHandler, "deserialize", record)
+    monkeypatch.setattr(chunks.LocalReader, "fill", record)
     params = trained.load_trained(first[0], sharded=True).params
     assert leaves == {"ema", "step", "skipped"}
     assert params["embedding"].addressable_data(0).shape == (320, 2)
