@@ -250,11 +250,20 @@ def report(state: State, finding: Finding, context: Context) -> State:
     if key.kind != Kind.CRASH:
         context.add(AnnounceWarning())
     context.record("diagnosis", str(diagnosis), **key._asdict(), lines=finding.lines)
+    if _must_keep_slow_ranks(state, diagnosis, context):
+        reason = "there is no spare, and --sizes allows no smaller job"
+        context.record("resigned", f"the job stays slow: {reason}")
     return state._replace(
         reported=key,
         last_report=str(diagnosis),
         warned_at={**state.warned_at, key: context.now},
     )
+
+
+def _must_keep_slow_ranks(state: State, fault: Diagnosis, context: Context) -> bool:
+    if fault.kind not in SLOW_KINDS or context.settings.watch_only:
+        return False
+    return not steer.next_members(state.job, fault.ranks, context.settings.steer)
 
 
 def _report_recovery(state: State, context: Context) -> State:

@@ -2,7 +2,13 @@
 
 import pytest
 
-from benchmarks.health.support.simulated import Fault, Program, simulate
+from benchmarks.health.support.simulated import (
+    Cluster,
+    Fault,
+    Program,
+    simulate,
+    supervise,
+)
 
 
 def evicted(job):
@@ -55,6 +61,17 @@ def test_slow_job_saves_first_and_avoids_the_fault(fault, location, without):
 def test_spare_replaces_an_end_of_a_slow_link_that_no_order_avoids():
     job = simulate(Program(ranks=3), Fault("link", 45, 0.5))
     assert evicted(job) == [["b"]] and job.seconds_lost < 30
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("sizes", [(), (3,)])
+def test_slow_rank_that_cannot_be_replaced_gets_a_reason(sizes):
+    job = Cluster(Program(sizes=sizes), [Fault("slow", 45, 0.5)])
+    job.hosts = job.hosts[:4]  # without the spare
+    supervise(job)
+    reasons = [event["text"] for event in job.select("resigned")]
+    assert len(reasons) == (not sizes) and all("--sizes" in x for x in reasons)
+    assert evicted(job) == ([["a"]] if sizes else [])
 
 
 @pytest.mark.slow
