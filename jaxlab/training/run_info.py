@@ -68,7 +68,7 @@ def format_banner(
         epochs = run.steps * run.batch_size / sequences
         duration = f"{run.steps} steps are {epochs:.2f} epochs"
     else:
-        duration = f"--epochs {run.epochs:g} makes {run.steps} steps"
+        duration = f"--epochs {run.epochs:g} ends at step {run.steps}"
     yield (
         f"devices   {jax.device_count()} x {device.device_kind} ({device.platform}), "
         f"{jax.process_count()} process(es), jax {jax.__version__}"
