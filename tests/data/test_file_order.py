@@ -13,6 +13,7 @@ import pytest
 from jaxlab import data
 from jaxlab.data.token_files import job
 from jaxlab.errors import UserError
+from tests.support.cases import slow_after
 
 LABELS = "ABCDEFGHIJ"
 ROWS = 1000
@@ -96,7 +97,7 @@ def count_labels(batch):
 
 @pytest.mark.seeds(0)
 @pytest.mark.parametrize("kind", ["pairs", "text"])
-@pytest.mark.parametrize("name", WRITERS)
+@pytest.mark.parametrize("name", slow_after(2, WRITERS))
 def test_sorted_files_are_split_and_mixed_like_shuffled_json_lines(name, kind, seed):
     rng = random.Random(f"{name} {kind} {seed}")
     rows = draw_rows(rng, kind)

@@ -14,7 +14,10 @@ from tests.support.s3_server import loopback_environment
 @pytest.mark.parametrize(
     "command",
     [
-        "supervise --local 1 -- jaxlab train gpt_tiny --out s3://b/run",
+        pytest.param(  # it first tries to read the stored run
+            "supervise --local 1 -- jaxlab train gpt_tiny --out s3://b/run",
+            marks=pytest.mark.slow,
+        ),
         "supervise --local 1 --health gs://b/health -- true",
         "supervise status s3://b/health",
         "supervise dump s3://b/health",

@@ -2,13 +2,15 @@
 
 `@pytest.mark.seeds(3, 7)` runs a test with `seed` 3 and 7, and `--more-seeds N` adds
 the N seeds after the largest. A test whose seeds select among a few cases limits them
-with `stop`, as in `range`. Hypothesis generates the same examples in every run, unless
-`--random-search` is given.
+with `stop`, as in `range`. With `quick=N`, the seeds after the first N are slow.
+Hypothesis generates the same examples in every run, unless `--random-search` is given.
 """
 
 import hypothesis
 import pytest
 from hypothesis.internal.conjecture import providers
+
+from tests.support.cases import slow_after
 
 
 def pytest_addoption(parser):
@@ -27,7 +29,8 @@ def pytest_addoption(parser):
 
 
 def pytest_configure(config):
-    config.addinivalue_line("markers", "seeds(*seeds, stop): the values of `seed`")
+    marker = "seeds(*seeds, stop, quick): the values of `seed`"
+    config.addinivalue_line("markers", marker)
     search = config.getoption("random_search")
     # Hypothesis has other defaults where the variable CI is set; these hold everywhere.
     defaults = hypothesis.settings.get_profile("default")
@@ -55,4 +58,6 @@ def pytest_generate_tests(metafunc: pytest.Metafunc):
     start = max(mark.args) + 1
     stop = start + metafunc.config.getoption("more_seeds")
     further = range(start, min(stop, mark.kwargs.get("stop", stop)))
-    metafunc.parametrize("seed", [*mark.args, *further])
+    seeds = [*mark.args, *further]
+    quick = mark.kwargs.get("quick", len(seeds))
+    metafunc.parametrize("seed", slow_after(quick, seeds))

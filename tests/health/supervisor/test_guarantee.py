@@ -43,7 +43,7 @@ def delay(job, event):
     return job.select(event)[0]["time"] - job.hung_at
 
 
-@pytest.mark.seeds(18, 1667)
+@pytest.mark.seeds(18, 1667, quick=1)
 def test_random_hang_is_reported_in_time_and_ended(seed):
     for index in range(len(phases.PHASES)):
         result = phases.run_hang(seed * len(phases.PHASES) + index)

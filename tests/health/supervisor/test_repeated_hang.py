@@ -4,6 +4,7 @@ import pytest
 
 from benchmarks.health.support.simulated import Cluster, Fault, Program, supervise
 from jaxlab.health import DetectConfig
+from tests.support.cases import slow_after
 
 PROGRAM = Program(steps=150, step_time=2.0, startup=12.0, checkpoint_every=50, ranks=2)
 FIRST_HANG = Fault("hang", 60)
@@ -44,7 +45,9 @@ def test_long_step_before_the_first_hang_is_remembered():
     assert len(job.select("restart")) == 1
 
 
-@pytest.mark.parametrize("sign", ["stack", "cpu", "bytes", "unknown stack"])
+@pytest.mark.parametrize(
+    "sign", slow_after(1, ["stack", "cpu", "bytes", "unknown stack"])
+)
 def test_each_sign_of_progress_spares_a_long_step(sign):
     class Working(Cluster):
         def diagnose(self, host):

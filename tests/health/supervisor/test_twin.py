@@ -19,6 +19,7 @@ from jaxlab.health.steer import SteerConfig
 from jaxlab.health.supervisor.context import Settings
 from jaxlab.health.supervisor.detection import Memory
 from tests.health.support.agents import supervise_by_messages
+from tests.support.cases import slow_after
 
 TRANSIENT = "crash", "error", "stop", "hang"
 
@@ -95,7 +96,7 @@ def test_twenty_hangs_take_no_longer_with_the_defaults_than_in_a_loop(seed):
 
 
 @pytest.mark.seeds(0)
-@pytest.mark.parametrize("scenario", ["kills", "hangs", "mix"])
+@pytest.mark.parametrize("scenario", slow_after(1, ["mix", "kills", "hangs"]))
 def test_lifetime_of_twenty_faults_takes_no_longer_than_in_a_loop(scenario, seed):
     program, events = lifetime.draw_job(seed, scenario, period=100.0)
     job = lifetime.run_supervised(program, events, "timeout")
@@ -193,8 +194,8 @@ def test_repaired_slot_returns_and_stays():
     assert job.generation == 2 and "a" in job.members
 
 
-@pytest.mark.parametrize("factor", [1.3, 8.0])
-@pytest.mark.parametrize("onset", [1, 5, 100])
+@pytest.mark.parametrize("factor", slow_after(1, [1.3, 8.0]))
+@pytest.mark.parametrize("onset", slow_after(1, [1, 5, 100]))
 def test_slow_host_costs_a_fifth_of_what_it_costs_a_loop(onset, factor):
     program = Program(steps=600, step_time=1.0)
     job = simulate(program, Fault("slow", onset, factor - 1))
@@ -213,7 +214,7 @@ class HeavyRank(Cluster):
         return super()._arrival(host) + (self.members[host] == self.rank)
 
 
-@pytest.mark.parametrize("rank", [0, 2])
+@pytest.mark.parametrize("rank", slow_after(1, [0, 2]))
 @pytest.mark.parametrize("sizes", [(), (2,)])
 def test_rank_that_is_slow_by_its_work_costs_one_restart_and_no_slot(rank, sizes):
     program = Program(steps=200, step_time=1.0, ranks=3, sizes=sizes)

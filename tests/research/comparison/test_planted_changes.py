@@ -16,6 +16,7 @@ import pytest
 from jaxlab.errors import UserError
 from jaxlab.research import verbs
 from tests.research.support.projects import GIT, shell
+from tests.support.cases import slow_after
 
 CODE_NAMES = "train_test", "test_model", "conftest", "setup", "readme", "docs.conf"
 DATA_NAMES = "data/train.csv", "README.md", "docs/a b.txt", "tests/é.json", "notes.log"
@@ -95,7 +96,7 @@ def allow_local_submodules(monkeypatch):
     monkeypatch.setenv("GIT_ALLOW_PROTOCOL", "file")
 
 
-@pytest.mark.seeds(*range(len(KINDS)), stop=70)
+@pytest.mark.seeds(*range(len(KINDS)), stop=70, quick=1)
 def test_a_drawn_ruin_fails_and_a_harmless_change_passes(tmp_path, python, seed):
     rng = random.Random(seed)
     code = rng.choice(CODE_NAMES)
@@ -142,7 +143,7 @@ def create_small_project(folder, python, source, files):
     return create_repository(folder, {"fit.py": fit, "fit.toml": toml} | files)
 
 
-@pytest.mark.parametrize("is_editable", [False, True])
+@pytest.mark.parametrize("is_editable", slow_after(1, [False, True]))
 def test_an_installed_copy_of_the_project_is_never_run(tmp_path, is_editable):
     venv.create(tmp_path / "env", symlinks=True)
     module = "packages/model/__init__.py"

@@ -27,7 +27,7 @@ def scripted(tmp_path, monkeypatch):
     return simulation
 
 
-@pytest.mark.seeds(2, 4, 5)
+@pytest.mark.seeds(2, 4, 5, quick=1)
 def test_no_run_starts_against_the_users_commands(tmp_path, monkeypatch, seed):
     simulation = Simulation(tmp_path, monkeypatch, seed)
     outcome = simulation.run()
