@@ -40,7 +40,7 @@ class Generation:
     """sampling seed"""
     chat: bool = False
     """chat with an instruction-tuned model: it answers --prompt, or else each line of
-    stdin until an empty one
+    stdin until an empty one, as one conversation
     """
     code: str | None = None
     """Python file that defines the run's custom model or optimizer; it is executed"""
