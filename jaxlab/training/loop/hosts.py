@@ -155,8 +155,9 @@ def _exit_process(reason: str) -> NoReturn:
     with contextlib.suppress(OSError, ValueError):  # either may be closed
         print(f"error: {reason}", file=sys.stderr, flush=True)
         sys.stdout.flush()
-    # The failed process waits for all others at JAX's shutdown barrier.
-    leave = threading.Thread(target=coordination.get_client().shutdown, daemon=True)
+    # The failed process waits for all others at JAX's shutdown barrier. It can abort
+    # if process 0 exits without stopping the service, which sends the pending replies.
+    leave = threading.Thread(target=jax.distributed.shutdown, daemon=True)
     leave.start()
     leave.join(SHUTDOWN_TIMEOUT_S)
     os._exit(1)

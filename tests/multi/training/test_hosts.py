@@ -10,11 +10,12 @@ from tests.training.support.programs import tiny_pair
 pytestmark = pytest.mark.slow
 
 PROGRAM = """
-import sys
+import os, sys
 from dataclasses import replace
 import jax
 from jaxlab import cli, config
 from jaxlab.errors import UserError
+from jaxlab.system import coordination
 from jaxlab.train import train
 from jaxlab.training.loop import hosts
 
@@ -41,6 +42,9 @@ def fail(step, state, metrics):
     if rank == 1:
         raise UserError("the disk is on fire")
 
+# To exit while the service still answers would abort the other process now and then.
+leave = os._exit
+os._exit = lambda code: leave(99 if coordination.find_state().service else code)
 cli.run_main(lambda _: train(on_own_disk(["corpus", "copy"][rank]), None, fail))
 """
 
