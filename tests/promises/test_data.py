@@ -171,6 +171,11 @@ def test_sample_matches_recorded_values(extract, request, version, sample):
     for study in (recorded, values) if "claims" in recorded else ():
         study["claims"] = {k: read_claim(v) for k, v in study["claims"].items()}
     lines = list(find_differences(recorded, values))
+    # Quantizing also amplifies a CPU's rounding. The release recorded these samples on
+    # an Intel Xeon too, with jax 0.12, and all values must match one of its recordings.
+    on_xeon = SAMPLES / version / f"{sample}.xeon.json"
+    if lines and on_xeon.exists():
+        lines = list(find_differences(json.loads(on_xeon.read_text()), values))
     assert not lines, "\n".join([f"differs from commit {COMMITS[version]}:", *lines])
 
 
