@@ -239,7 +239,7 @@ def test_trainers_standby_resumes_from_an_automatic_snapshot(job, tmp_path):
 @pytest.mark.slow
 def test_trainer_that_exits_with_143_is_restarted_as_stopped(job, tmp_path):
     command = trainer.make_command(tmp_path, "--steps 1000000 --checkpoint.every 20")
-    supervised = job(processes=2, command=command)
+    supervised = job("--grace", "120", processes=2, command=command)
     supervised.wait(lambda: [*tmp_path.glob("run/checkpoints/*0")], "checkpoint")
     os.kill(supervised.pids(0)[1], signal.SIGTERM)
     supervised.pids(1)
