@@ -32,8 +32,10 @@ def test_all_tests_run_after_a_worker_crash(tmp_path):
     (tmp_path / "pytest.ini").touch()
     command = "-m pytest -p tests.support.schedule -n 1 --dist=loadfile"
     command += " --max-worker-restart=2"
+    # In its default folder, pytest would spend minutes deleting earlier runs' files.
+    folders = "--basetemp", tmp_path / "temp", "--rootdir", tmp_path, tmp_path
     done = subprocess.run(
-        [sys.executable, *command.split(), "--rootdir", tmp_path, tmp_path],
+        [sys.executable, *command.split(), *folders],
         cwd=ROOT,
         capture_output=True,
         text=True,

@@ -26,11 +26,13 @@ def run_tests(tmp_path):
     (tmp_path / "test_sample.py").write_text(TESTS)
     (tmp_path / "pytest.ini").touch()
     variables = {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    # In its default folder, pytest would spend minutes deleting earlier runs' files.
+    temp = f"--basetemp={tmp_path / 'temp'}"
 
     def run(*options, exit_code=0):
         arguments = "-m", "pytest", "-v", "-p", "tests.support.selection", *options
         done = subprocess.run(
-            [sys.executable, *arguments],
+            [sys.executable, *arguments, temp],
             cwd=tmp_path,
             env=os.environ | variables,
             stdout=subprocess.PIPE,
