@@ -15,7 +15,7 @@ from typing import Any, Protocol, SupportsInt, runtime_checkable
 
 import numpy as np
 
-from jaxlab.data import bpe, hub
+from jaxlab.data import bpe, hub, nanogpt
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.storage import AnyPath, as_path, write_text
 
@@ -100,7 +100,7 @@ def load_tokenizer(path: str | AnyPath) -> Tokenizer:
 
     Args:
         path: the file or its folder, which may be in a bucket, or a Hub name
-            (`OWNER/NAME[@REVISION]`).
+            (`OWNER/NAME[@REVISION]`), or the `meta.pkl` of nanoGPT's characters.
 
     Raises:
         UserError: the file is missing, is not a tokenizer, or has no EOS token.
@@ -114,6 +114,8 @@ def load_tokenizer(path: str | AnyPath) -> Tokenizer:
     path = hub.resolve(path, files=hub.TOKENIZER).folder
     if path.is_dir():
         path = path / "tokenizer.json"
+    if path.name == nanogpt.META_FILE:
+        return _SubwordTokenizer(nanogpt.read_tokenizer_json(path, "<eos>"), "<eos>")
     definition = _read_text(path)
     if definition == _BYTE_DEFINITION:
         return _ByteTokenizer()

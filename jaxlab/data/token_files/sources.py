@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from jaxlab import storage
-from jaxlab.data import corpora
+from jaxlab.data import corpora, nanogpt
 from jaxlab.data.chat import get_chat_template
 from jaxlab.data.manifest import (
     MIXED_IN,
@@ -67,8 +67,8 @@ def load(
     Args:
         corpus: anything that `prepare` accepts, a folder that it returned, or a file,
             folder or glob of llm.c or nanoGPT `.bin` shards; local or in a bucket.
-        tokenizer: as in `prepare`. A tokenizer.json beside token files replaces the
-            default.
+        tokenizer: as in `prepare`. A tokenizer.json, or nanoGPT's meta.pkl, beside
+            token files replaces the default.
         eval_fraction: as in `prepare`. Of shards without a validation split, this
             fraction of the tokens is held out at the end.
         text_field: as in `prepare`.
@@ -324,9 +324,8 @@ def _open_shards(
             f"{files[0]} has a loss mask beside it: pass the folder {parent}, which"
             " must have its meta.json"
         )
-    beside = [p / "tokenizer.json" for p in (parent, storage.as_path(corpus))]
     if tokenizer == "bytes":
-        tokenizer = next((str(path) for path in beside if path.is_file()), tokenizer)
+        tokenizer = _find_tokenizer([parent, storage.as_path(corpus)], options.release)
     resolved = resolve_tokenizer(tokenizer)
     if isinstance(resolved, int):
         raise ConfigError(
@@ -362,6 +361,17 @@ def _open_shards(
         "notes": notes,
     }
     return Tokens(train, held_out, resolved, meta)
+
+
+def _find_tokenizer(folders: Sequence[storage.AnyPath], release: str) -> str:
+    """Returns the path of the tokenizer that is stored with shards, or else "bytes"."""
+    for path in (folder / "tokenizer.json" for folder in folders):
+        if path.is_file():
+            return str(path)
+    for path in (folder / nanogpt.META_FILE for folder in folders):
+        if not releases.is_before(release, "0.10") and nanogpt.has_vocabulary(path):
+            return str(path)
+    return "bytes"
 
 
 def _split_shards(
