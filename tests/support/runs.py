@@ -4,7 +4,6 @@ import dataclasses
 import json
 import os
 import random
-import re
 import socket
 import subprocess
 import sys
@@ -18,9 +17,20 @@ WORDS = "def return self value none for in range if else import class yield".spl
 
 
 def without_gloo_lines(output: str) -> list[str]:
-    """Returns the output lines without Gloo's, which its threads may interleave."""
-    gloo = re.compile(r"\[Gloo\]|connected peer ranks|^\s*$")
-    return [line for line in output.splitlines() if not gloo.search(line)]
+    """Returns the output lines that are neither blank nor Gloo's.
+
+    Gloo's threads interleave their messages word by word, so a line may have only a
+    number of one. But each message has one "[Gloo]", and ends one line.
+    """
+    lines = []
+    open_messages = 0
+    for line in output.splitlines():
+        open_messages += line.count("[Gloo]")
+        if open_messages:
+            open_messages -= 1
+        elif line.strip():
+            lines.append(line)
+    return lines
 
 
 def write_corpus(folder: Path, documents: int = 24) -> Path:
