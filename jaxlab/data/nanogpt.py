@@ -51,7 +51,8 @@ def _parse_characters(pickled: bytes) -> list[str]:
     literals = _list_literals(pickled)
     entries = itertools.dropwhile(lambda literal: literal != "itos", literals)
     pairs = itertools.batched(itertools.islice(entries, 1, None), 2, strict=False)
-    table = dict(itertools.takewhile(lambda pair: isinstance(pair[0], int), pairs))
+    rows = itertools.takewhile(lambda pair: isinstance(pair[0], int), pairs)
+    table = {i: character for i, character in rows}
     characters = [table.get(i) for i in range(len(table))]
     distinct = {x for x in characters if isinstance(x, str) and len(x) == 1}
     if not table or len(distinct) != len(table):
@@ -60,7 +61,10 @@ def _parse_characters(pickled: bytes) -> list[str]:
 
 
 def _list_literals(pickled: bytes) -> Iterator[int | str]:
-    """Yields the integers and strings of a pickle in order, also the repeated ones."""
+    """Yields the integers and strings of a pickle in order.
+
+    A repeated string is stored as its index in the pickle's memo, and is looked up.
+    """
     memo: dict[int | None, int | str | None] = {}
     literal = None
     for opcode, argument, _ in pickletools.genops(pickled):
