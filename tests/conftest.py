@@ -22,6 +22,7 @@ pytest.register_assert_rewrite(
 )
 pytest_plugins = [
     "tests.support.compilation_cache",
+    "tests.support.costs",
     "tests.support.device",
     "tests.support.fallbacks",
     "tests.support.parts",
