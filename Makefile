@@ -75,11 +75,12 @@ else
 FULL := $(PEER)
 endif
 
-test-all: $(FULL)  ## run all tests, as CI does (PART=health: one package)
+test-all: $(FULL)  ## run the quick and the slow tests (PART=health: one package)
 	$(dir $(FULL))bin/python -m pytest $(SELECTION) $(ARGS)
 
 # pytest exits with 5 if ARGS select no quick test.
 test-campaigns: $(FULL) $(LOW)  ## test at the lowest versions, and with more sizes and seeds; takes hours
+	$(if $(PART)$(ARGS),,$(dir $(FULL))bin/python tests/e2e/installed.py --all)
 	$(LOWEST)/bin/python -m pytest -m 'not slow' $(SELECTION) $(ARGS) || test $$? = 5
 	$(dir $(FULL))bin/python -m pytest --campaigns --check-types --more-seeds=50 \
 	  --random-search $(SELECTION) $(ARGS)
@@ -115,8 +116,8 @@ docs: $(DOCS)  ## build the documentation into site/; a warning is an error
 e2e: $(RUN)  ## run the end-to-end check: train, kill -9, resume, compare
 	$(VENV)/bin/python tests/e2e/end_to_end.py $(ARGS)
 
-installed: $(RUN)  ## install the wheel elsewhere with the lowest and the newest versions, and use it
-	$(VENV)/bin/python tests/e2e/installed.py
+installed: $(RUN)  ## install the wheel elsewhere, and use it (ARGS=--all: also with the lowest versions)
+	$(VENV)/bin/python tests/e2e/installed.py $(ARGS)
 
 # tokenizers gets no pin, since transformers needs an earlier major release than users get.
 constraints:  ## pin the latest versions for PYTHON in constraints/

@@ -19,6 +19,7 @@ from docs.command_help import format_reference
 from jaxlab import config
 from jaxlab.commands import COMMANDS
 from jaxlab.system.package import shipped_configs
+from tests.e2e.components import check_snippet_output
 from tests.support import ROOT
 from tests.support.examples import run_examples
 from tests.support.markdown import blocks, commands, join_python_blocks
@@ -116,7 +117,9 @@ python scripts/train.py \\
     "page", [p for p in PAGES if join_python_blocks(p.read_text()).strip()], ids=name
 )
 def test_examples_run(page, tmp_path):
-    run_examples(join_python_blocks(page.read_text()), name(page), tmp_path)
+    output = run_examples(join_python_blocks(page.read_text()), name(page), tmp_path)
+    if name(page) == "README.md":
+        check_snippet_output(output)
 
 
 @pytest.mark.slow

@@ -1,7 +1,8 @@
 """Runs each of the five components once, and asserts its effect.
 
-`installed.py` runs this file in an empty folder, with only the wheel installed. Gossip
-runs the README's snippet.
+The full check of `installed.py` runs this file in an empty folder, with only the wheel
+installed. Gossip runs the README's snippet. From the checkout, CI runs that snippet in
+test_docs.py, and the five components in test_examples.py.
 """
 
 import contextlib
@@ -20,20 +21,31 @@ import numpy as np
 ROOT = Path(__file__).parents[2]
 
 
-def run_snippet():
-    """Runs the README's one Python block, checks its output, and returns its names."""
+def read_snippet():
+    """Returns the README's one Python block, and the output that follows it."""
     readme = (ROOT / "README.md").read_text()
     pattern = r"```python\n(.*?)```\s+```text\n(.*?)```"
     ((code, documented),) = re.findall(pattern, readme, re.DOTALL)
-    names = {}
-    with contextlib.redirect_stdout(io.StringIO()) as output:
-        exec(code, names)
+    return code, documented
+
+
+def check_snippet_output(output):
+    _, documented = read_snippet()
     actual, expected = (
         np.array(re.findall(r"loss (\S+), (\d+) kB", text), float)
-        for text in (output.getvalue(), documented)
+        for text in (output, documented)
     )
     assert actual.shape == (2, 2)
     np.testing.assert_allclose(actual, expected, rtol=0.03)
+
+
+def run_snippet():
+    """Runs the README's Python block, checks its output, and returns its names."""
+    code, _ = read_snippet()
+    names = {}
+    with contextlib.redirect_stdout(io.StringIO()) as output:
+        exec(code, names)
+    check_snippet_output(output.getvalue())
     return names
 
 

@@ -1,12 +1,19 @@
 """Checks the wheel in a fresh environment, as `pip install` gives it to a user.
 
+    make installed [ARGS=--all]
+
 Builds the wheel, installs it outside the checkout with the newest versions of all
 dependencies and no extra, runs the imports that users are told to write, and trains,
-exports and generates in an empty folder. It then gets the extra `research`, and runs
-the five components and the README's program. All of this is repeated with the lowest
-versions that pyproject.toml admits. Run it by `make installed`.
+exports and generates in an empty folder.
+
+The full check adds a second tokenizer and, with the extra `research`, the five
+components. It repeats all of this with the lowest versions that pyproject.toml admits.
+It runs with `--all`, or if pyproject.toml has changed since it last passed. A pass with
+`--all` writes that file's hash to constraints/lowest.sha256.
 """
 
+import argparse
+import hashlib
 import os
 import re
 import shlex
@@ -16,9 +23,11 @@ import sys
 import tempfile
 import time
 import tomllib
+import zipfile
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
+CHECKED_HASH = ROOT / "constraints/lowest.sha256"
 TEXT = "def greet(name):\n    return 'hello ' + name\n\n\n" * 200
 TRAIN = (
     "jaxlab train gpt_tiny --steps 4 --batch-size 2 --seq-len 64 --data.corpus text.txt"
@@ -26,12 +35,14 @@ TRAIN = (
 COMMANDS = [
     shlex.join(["python", str(ROOT / "tests/e2e/imports.py")]),
     "jaxlab configs",
-    f"{TRAIN} --out bytes --data.tokenizer bytes",
-    "jaxlab generate bytes --prompt def --tokens 8",
     f"{TRAIN} --out bpe --data.tokenizer bpe:300",
-    "jaxlab generate bpe --prompt def --tokens 8",
     "jaxlab export bpe exported",
     "jaxlab generate exported --prompt def --tokens 8",
+]
+FURTHER_COMMANDS = [
+    "jaxlab generate bpe --prompt def --tokens 8",
+    f"{TRAIN} --out bytes --data.tokenizer bytes",
+    "jaxlab generate bytes --prompt def --tokens 8",
 ]
 
 
@@ -80,17 +91,31 @@ def pin_lower_bounds() -> list[str]:
     return [re.sub(r">=([\d.]+)", r">=\1,==\1.*", x) for x in project["dependencies"]]
 
 
-def run_commands(work: Path, venv_python: Path) -> None:
+def run_commands(work: Path, venv_python: Path, commands: list[str]) -> None:
     """Trains, exports and generates in the folder `work`."""
     (work / "text.txt").write_text(TEXT)
-    for command in COMMANDS:
+    for command in commands:
         name, *arguments = shlex.split(command)
         output = run(work, venv_python.with_name(name), *arguments)
         if "generate" in arguments and not output.startswith("def"):
             raise SystemExit(f"{command} did not continue its prompt:\n{output}")
 
 
-def check(wheel: Path, folder: Path, options: list[str]) -> None:
+def check_contents(wheel: Path) -> None:
+    """Checks that the wheel has each file of the package, such as its templates."""
+    with zipfile.ZipFile(wheel) as archive:
+        names = set(archive.namelist())
+    tracked = subprocess.check_output(
+        ["git", "ls-files", "jaxlab"], cwd=ROOT, text=True
+    )
+    missing = [
+        x for x in tracked.splitlines() if x not in names and (ROOT / x).exists()
+    ]
+    if missing:
+        raise SystemExit(f"the wheel lacks {', '.join(missing)}")
+
+
+def check(wheel: Path, folder: Path, options: list[str], *, is_full: bool) -> None:
     """Installs the wheel with these options, and uses it in `folder`/work."""
     work = folder / "work"
     work.mkdir(parents=True)
@@ -99,32 +124,59 @@ def check(wheel: Path, folder: Path, options: list[str]) -> None:
     code = "from importlib.metadata import version as v; print(v('jax'), v('flax'))"
     versions = run(work, venv_python, "-c", code).split()
     print("jax {}, flax {}".format(*versions))
-    run_commands(work, venv_python)
+    run_commands(work, venv_python, COMMANDS)
+    if is_full:
+        run_commands(work, venv_python, FURTHER_COMMANDS)
+        install(work, venv_python, f"{wheel}[research]", *options)
+        run(work, venv_python, ROOT / "tests/e2e/components.py")
 
-    install(work, venv_python, f"{wheel}[research]", *options)
-    run(work, venv_python, ROOT / "tests/e2e/components.py")
+
+def check_lowest(wheel: Path, folder: Path) -> None:
+    """Runs the full check with each dependency at its lower bound."""
+    folder.mkdir()
+    bounds = folder / "bounds.txt"
+    bounds.write_text("\n".join(pin_lower_bounds()))
+    options = ["--resolution=lowest-direct", f"--requirements={bounds}"]
+    check(wheel, folder, options, is_full=True)
+
+
+def build_wheel(folder: Path) -> Path:
+    folder.mkdir()
+    pip = (sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps")
+    run(folder, *pip, "--wheel-dir", folder, ROOT)
+    (wheel,) = folder.glob("jaxlab-*.whl")
+    return wheel
+
+
+def hash_pyproject() -> str:
+    """Returns the line that `sha256sum pyproject.toml` prints."""
+    digest = hashlib.sha256((ROOT / "pyproject.toml").read_bytes()).hexdigest()
+    return f"{digest}  pyproject.toml\n"
 
 
 def main() -> None:
-    """Builds the wheel and checks it with the newest and the lowest versions."""
+    """Builds the wheel and checks it."""
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--all", action="store_true", help="run the full check")
+    is_requested = parser.parse_args().all
+    current_hash = hash_pyproject()
+    is_full = is_requested or current_hash != CHECKED_HASH.read_text()
+    checks = 1
     with tempfile.TemporaryDirectory() as name:
         top = Path(name)
-        wheels = top / "wheels"
-        wheels.mkdir()
-        pip = (sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps")
-        run(wheels, *pip, "--wheel-dir", wheels, ROOT)
-        (wheel,) = wheels.glob("jaxlab-*.whl")
-        check(wheel, top / "newest", [])
-        checks = 1
-        if find_uv():
-            bounds = top / "bounds.txt"
-            bounds.write_text("\n".join(pin_lower_bounds()))
-            options = ["--resolution=lowest-direct", f"--requirements={bounds}"]
-            check(wheel, top / "lowest", options)
+        wheel = build_wheel(top / "wheels")
+        check_contents(wheel)
+        check(wheel, top / "newest", [], is_full=is_full)
+        if is_full and find_uv():
+            check_lowest(wheel, top / "lowest")
             checks += 1
-        else:
+            if is_requested:
+                CHECKED_HASH.write_text(current_hash)
+            else:
+                print("pyproject.toml has changed: run `make installed ARGS=--all`")
+        elif is_full:
             print("NOT TESTED: the lowest versions need uv")
-        print(f"{checks} passed, 0 failed")
+    print(f"{checks} passed, 0 failed")
 
 
 if __name__ == "__main__":

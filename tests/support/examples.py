@@ -28,8 +28,8 @@ def run_script(source: Path, log: Path) -> None:
     runpy.run_path(str(source), run_name="__main__")
 
 
-def run_examples(program: str, page: str, directory: Path) -> None:
-    """Runs a page's program in an empty directory, and asserts that it succeeds."""
+def run_examples(program: str, page: str, directory: Path) -> str:
+    """Runs a page's program in an empty directory, and returns its output."""
     for folder in ("scripts", "configs", "docs"):
         if (ROOT / folder).exists():
             (directory / folder).symlink_to(ROOT / folder)
@@ -40,3 +40,4 @@ def run_examples(program: str, page: str, directory: Path) -> None:
     child.join(TIMEOUT)
     child.kill()
     assert child.exitcode == 0, f"an example of {page} fails:\n{log.read_text()}"
+    return log.read_text()
