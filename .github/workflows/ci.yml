@@ -55,6 +55,6 @@ jobs:
           .ci/install "$RUNNER_TEMP/programs"
           echo "$RUNNER_TEMP/programs/bin" >> "$GITHUB_PATH"
       - run: make test ARGS=--check-types
-      - run: make test-all
+      - run: make test-all ARGS="-m 'slow or requires'"
       - name: Check that the tests with torch were not skipped
         run: .venv-peers/bin/python -c 'import torch'

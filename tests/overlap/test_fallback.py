@@ -186,6 +186,7 @@ def test_function_without_any_ring_is_reported(fn, policy, reason):
     jax.eval_shape(overlap(fn, policy=policy, on_skip="ignore"), *ARGS)
 
 
+@pytest.mark.slow  # CI checks types in the quick tests
 @pytest.mark.parametrize("option", [{"mode": "rings"}, {"chunks": 0}, {"axes": "tp"}])
 def test_invalid_policy_is_an_error(option, pytestconfig):
     if pytestconfig.getoption("check_types"):

@@ -51,7 +51,11 @@ def pgbouncer(postgres):
         yield address
 
 
-@pytest.fixture(params=["sqlite", "postgres", "pgbouncer"])
+ON_SERVER = [pytest.mark.slow, pytest.mark.requires("psycopg")]
+SERVERS = [pytest.param(name, marks=ON_SERVER) for name in ("postgres", "pgbouncer")]
+
+
+@pytest.fixture(params=["sqlite", *SERVERS])
 def address(request):
     return None if request.param == "sqlite" else request.getfixturevalue(request.param)
 
@@ -537,6 +541,7 @@ def test_episodes_follow_a_moved_or_copied_folder(address, tmp_path, has_id):
     assert train_once(copy, address, 5) == [1, 2, 5]
 
 
+@pytest.mark.slow
 def test_run_without_an_id_keeps_its_schema(postgres, tmp_path):
     folder = tmp_path / "run"
     train_once(folder, postgres, 1)
@@ -545,6 +550,7 @@ def test_run_without_an_id_keeps_its_schema(postgres, tmp_path):
     assert schema_name(folder) in (folder / identity.ID_FILE).read_text()
 
 
+@pytest.mark.slow
 def test_copy_whose_original_has_trained_on_is_rejected(postgres, tmp_path):
     train_once(tmp_path / "run", postgres, 1)
     shutil.copytree(tmp_path / "run", tmp_path / "copy")
@@ -554,6 +560,7 @@ def test_copy_whose_original_has_trained_on_is_rejected(postgres, tmp_path):
     assert train_once(tmp_path / "run", postgres, 3) == [1, 2, 3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", [1, -1])
 def test_wrong_store_is_rejected_and_deletes_nothing(postgres, tmp_path, order):
     right, wrong = (postgres, None)[::order]
