@@ -6,14 +6,15 @@ PYTHON ?= python$(shell cat .python-version)
 VENV   ?= .venv
 PEERS  ?= $(VENV)-peers
 LOWEST ?= $(VENV)-lowest
+DEVICE ?= $(VENV)-device
 EXTRAS ?=
 CONFIG ?= configs/gpt_tiny.py
-BENCH  ?= $(sort $(filter-out benchmarks/common/% %/__init__.py,$(wildcard benchmarks/*/*.py)))
+BENCH  ?= $(sort $(filter-out benchmarks/common/% benchmarks/device/% %/__init__.py,$(wildcard benchmarks/*/*.py)))
 PART   ?=
 ARGS   ?=
 
 .DEFAULT_GOAL := help
-.PHONY: help train tour test test-all test-campaigns test-mutations test-device lint format bench docs e2e installed constraints clean
+.PHONY: help train tour test test-all test-campaigns test-mutations test-device lint format bench bench-device docs e2e installed constraints clean
 # Run targets serially, even under `make -j`: concurrent installs corrupt an environment.
 .NOTPARALLEL:
 
@@ -26,6 +27,7 @@ DOCS    := $(VENV)/.ready-docs
 TOUR    := $(VENV)/.ready-tour
 PEER    := $(PEERS)/.ready-peers$(addprefix -,$(EXTRAS))
 LOW     := $(LOWEST)/.ready-dev
+GPU     := $(DEVICE)/.ready-$(or $(EXTRAS),gpu)
 setup    = @PYTHON='$(PYTHON)' sh scripts/setup.sh $(1) '$(2)' && touch $@
 
 $(RUN): $(SOURCES)
@@ -42,6 +44,10 @@ $(TOUR): $(SOURCES)
 
 $(PEER): $(SOURCES)
 	$(call setup,$(PEERS),dev$(comma)peers$(comma)cluster$(addprefix $(comma),$(EXTRAS)))
+
+# The other peers' torch may be a build without CUDA.
+$(GPU): $(SOURCES)
+	$(call setup,$(DEVICE),peers-torch$(comma)$(or $(EXTRAS),gpu))
 
 # Instead of the pins, each dependency gets the lowest version that pyproject.toml admits.
 $(LOW): export UV_RESOLUTION = lowest-direct
@@ -110,6 +116,9 @@ bench: $(PEER)  ## run the benchmarks (BENCH=benchmarks/training/data.py); each 
 	    || failed="$$failed $$script"; done; \
 	  test -z "$$failed" || { echo "failed:$$failed" >&2; exit 1; }
 
+bench-device: $(GPU)  ## measure one GPU beside PyTorch and TRL, in ten minutes; prints a table
+	@$(DEVICE)/bin/python -m benchmarks.device.speed $(ARGS)
+
 docs: $(DOCS)  ## build the documentation into site/; a warning is an error
 	NO_MKDOCS_2_WARNING=1 $(VENV)/bin/mkdocs build --strict
 
@@ -134,5 +143,5 @@ constraints:  ## pin the latest versions for PYTHON in constraints/
 	rm -rf .venv-pins
 
 clean:  ## remove environments, caches and site/ (runs/ stays)
-	rm -rf $(VENV) $(PEERS) $(LOWEST) site build dist .pytest_cache .ruff_cache .hypothesis
+	rm -rf $(VENV) $(PEERS) $(LOWEST) $(DEVICE) site build dist .pytest_cache .ruff_cache .hypothesis
 	find . -name __pycache__ -type d -not -path './runs/*' -prune -exec rm -rf {} +

@@ -18,6 +18,12 @@ class Results:
         is_stored = self._path is not None and self._path.exists()
         self._results = json.loads(Path(path).read_text()) if is_stored else {}
 
+    def __contains__(self, key: object) -> bool:
+        return repr(key) in self._results
+
+    def __getitem__(self, key: object) -> Any:
+        return self._results[repr(key)]
+
     def get(self, key: object, compute: Callable[[], Any]) -> Any:
         """Returns the result of `key`, which is computed and stored if it is new."""
         name = repr(key)

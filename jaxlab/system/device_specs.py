@@ -1,4 +1,4 @@
-"""Peak FLOP/s and capabilities of accelerators, from the vendors' data sheets."""
+"""Peak rates and capabilities of accelerators, from the vendors' data sheets."""
 
 import re
 from typing import Any
@@ -22,6 +22,18 @@ TFLOPS = {
     r"NVIDIA (H100|H200|GH200)\b.*": (989.5, 494.5),
     r"NVIDIA B200": (2250.0, 1100.0),
     r"NVIDIA GB200": (2500.0, 1250.0),
+}
+# Memory bandwidth of a GPU in GB/s, from the same data sheets.
+GIGABYTES_PER_SECOND = {
+    r"NVIDIA A100-.*-40GB": 1555.0,
+    r"NVIDIA A100 80GB PCIe": 1935.0,
+    r"NVIDIA A100-SXM4-80GB": 2039.0,
+    r"NVIDIA L4": 300.0,
+    r"NVIDIA L40S": 864.0,
+    r"NVIDIA H100 PCIe": 2000.0,
+    r"NVIDIA H100 NVL": 3900.0,
+    r"NVIDIA H100 80GB HBM3": 3350.0,
+    r"NVIDIA H200( NVL)?": 4800.0,
 }
 
 
@@ -52,4 +64,12 @@ def data_sheet_flops(device_kind: str, dtype: str) -> float | None:
         for pattern, (bfloat16, float32) in TFLOPS.items():
             if re.fullmatch(pattern, device_kind):
                 return 1e12 * (bfloat16 if dtype == "bfloat16" else float32)
+    return None
+
+
+def data_sheet_bandwidth(device_kind: str) -> float | None:
+    """Returns the vendor's memory bandwidth in bytes a second; None if unknown."""
+    for pattern, gigabytes in GIGABYTES_PER_SECOND.items():
+        if re.fullmatch(pattern, device_kind):
+            return 1e9 * gigabytes
     return None

@@ -1,0 +1,1 @@
+"""The speed of jaxlab on one GPU, beside its rivals."""

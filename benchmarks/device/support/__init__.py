@@ -1,0 +1,1 @@
+"""The rows of `benchmarks.device.speed`, and the programs of their arms."""
