@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from tests.support import ROOT
+from tests.support import ROOT, forked
 
 pytestmark = pytest.mark.slow
 
@@ -18,7 +18,7 @@ EXAMPLES = sorted((ROOT / "examples").glob("*.py"))
 def run_script(*arguments, cwd):
     """Runs Python in `cwd`, and returns its output."""
     paths = [str(ROOT), *filter(None, [os.environ.get("PYTHONPATH")])]
-    result = subprocess.run(
+    result = forked.run(
         [sys.executable, *arguments],
         cwd=cwd,
         env=os.environ | {"PYTHONPATH": os.pathsep.join(paths)},

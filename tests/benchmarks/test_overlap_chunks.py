@@ -1,18 +1,17 @@
 """Tests the arithmetic in the output of `benchmarks.overlap.chunks`, at a tiny size."""
 
 import json
-import subprocess
 import sys
 
 import pytest
 
-from tests.support import ROOT
+from tests.support import ROOT, forked
 
 SMALL = "--rows 64 --width 32 --hidden 64 --size 2 --rounds 1 --repeats 1".split()
 
 
 def run_benchmark(*arguments):
-    return subprocess.run(
+    return forked.run(
         [sys.executable, "-m", "benchmarks.overlap.chunks", *arguments],
         capture_output=True,
         text=True,

@@ -24,7 +24,7 @@ from jaxlab.health.measurement.pause_file import read_pauses
 from jaxlab.health.measurement.status_file import read_status_file
 from jaxlab.health.types import Phase
 from jaxlab.health.worker import monitor
-from tests.support import ROOT
+from tests.support import ROOT, forked
 
 
 @pytest.fixture
@@ -242,7 +242,7 @@ def run_loop(folder, requests, program="collective"):
     env = os.environ | {"JAX_PLATFORMS": "cpu", "PYTHONPATH": str(ROOT)}
     env |= {"JAXLAB_HEALTH_BOARD": str(folder / "board")}
     argv = [str(folder), json.dumps(requests), program]
-    run = subprocess.run(
+    run = forked.run(
         [sys.executable, "-c", textwrap.dedent(LOOP), *argv],
         env=env,
         capture_output=True,

@@ -6,7 +6,6 @@
 import json
 import os
 import shutil
-import subprocess
 import sys
 from pathlib import Path
 
@@ -27,6 +26,7 @@ from jaxlab.training import restore
 from jaxlab.training.program import build_program
 from tests.islands.support.turns import take_turns
 from tests.promises import read_samples
+from tests.support import forked
 from tests.support.runs import ROOT, losses, metrics, xla_flags
 from tests.support.waiting import PATIENCE_S, wait_until
 
@@ -142,9 +142,7 @@ def test_migrated_islands_train_together(recorded):
     def have_exchanged():
         return all("island/distance" in read_latest(name) for name in "ab")
 
-    group = [
-        subprocess.Popen([sys.executable, "-c", PACED, *x], env=env) for x in commands
-    ]
+    group = [forked.Popen([sys.executable, "-c", PACED, *x], env=env) for x in commands]
     try:
         wait_until(have_exchanged, running=group, interval=0.3)
         Path("enough").touch()

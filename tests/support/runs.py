@@ -11,7 +11,7 @@ import textwrap
 from pathlib import Path
 
 from jaxlab import config
-from tests.support import ROOT
+from tests.support import ROOT, forked
 
 WORDS = "def return self value none for in range if else import class yield".split()
 
@@ -108,7 +108,7 @@ def launch(
         "JAX_PLATFORMS": "cpu",
         "XLA_FLAGS": xla_flags(devices),
     }
-    return subprocess.Popen(
+    return forked.Popen(
         [sys.executable, ROOT / "scripts/train.py", path, *arguments],
         env=environment | variables,
         text=True,
@@ -157,7 +157,7 @@ def run_ranks(
         "XLA_FLAGS": xla_flags(1),
     }
     processes = [
-        subprocess.Popen(
+        forked.Popen(
             [sys.executable, "-c", textwrap.dedent(program), str(port), str(rank)]
             + [str(argument) for argument in arguments],
             env=environment,

@@ -5,7 +5,7 @@ import socket
 import subprocess
 import sys
 
-from tests.support import ROOT
+from tests.support import ROOT, forked
 
 FOUR_RANKS = (ROOT / "tests/health/support/programs/four_ranks.py").read_text()
 
@@ -18,7 +18,7 @@ def run_ranks(program, count, folder):
     options = dict(env=env, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     command = [sys.executable, "-c", program, address]
     ranks = [
-        subprocess.Popen([*command, str(rank), str(folder)], **options)
+        forked.Popen([*command, str(rank), str(folder)], **options)
         for rank in range(count)
     ]
     try:

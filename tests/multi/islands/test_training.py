@@ -5,7 +5,6 @@ import dataclasses
 import os
 import shutil
 import signal
-import subprocess
 import sys
 
 import jax
@@ -15,6 +14,7 @@ import pytest
 from jaxlab import config
 from jaxlab.train import train
 from jaxlab.training import load_trained
+from tests.support import forked
 from tests.support.runs import ROOT, losses, metrics, tiny, xla_flags
 from tests.support.waiting import wait_until
 from tests.training.support import cells
@@ -48,7 +48,7 @@ def config():
 def start_island(folder, name):
     """Starts an island, as a user would."""
     with open(folder / f"{name}.log", "a") as log:
-        return subprocess.Popen(
+        return forked.Popen(
             [sys.executable, ROOT / "scripts/train.py", "config.py"]
             + ["--out", name, "--island.name", name],
             cwd=folder,
@@ -149,7 +149,7 @@ def test_every_folder_ends_with_the_same_model(tmp_path):
     def start(name):
         config.save(make_run(name), tmp_path / f"{name}.json")
         command = [sys.executable, "-c", PACED_ISLAND, name, cells.__file__]
-        process = stack.enter_context(subprocess.Popen(command, env=env, cwd=tmp_path))
+        process = stack.enter_context(forked.Popen(command, env=env, cwd=tmp_path))
         stack.callback(process.kill)
         return process
 

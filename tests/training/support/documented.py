@@ -17,7 +17,7 @@ from typing import NamedTuple
 from jaxlab import config
 from jaxlab.checkpoint.layout import list_committed
 from jaxlab.system.package import shipped_configs
-from tests.support import ROOT
+from tests.support import ROOT, forked
 from tests.support.markdown import blocks
 from tests.support.runs import write_corpus
 
@@ -158,7 +158,7 @@ def shorten(command: Command, steps: int) -> list[str]:
 
 def start_python(arguments: Sequence[str], devices: int) -> subprocess.Popen:
     env = {"JAX_NUM_CPU_DEVICES": str(devices), "PYTHONPATH": str(ROOT)}
-    return subprocess.Popen(
+    return forked.Popen(
         [sys.executable, *arguments],
         env=os.environ | env,
         stdout=subprocess.PIPE,
