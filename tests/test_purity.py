@@ -188,7 +188,7 @@ def generation_from_a_run(folder, check):
 
 @case
 def fused_attention_with_manual_axes(folder, check):
-    from jaxlab.models.sharded_attention import map_over_devices
+    from jaxlab.models.kernels.per_device import map_over_devices
 
     def attend(q, k, v, segments):
         check()
@@ -196,7 +196,7 @@ def fused_attention_with_manual_axes(folder, check):
 
     @jax.shard_map(in_specs=P("data"), out_specs=P("data"))
     def gradient(x):
-        return jax.grad(lambda x: map_over_devices(attend, x, x, x, None).sum())(x)
+        return jax.grad(lambda x: map_over_devices(attend, (x, x, x), None).sum())(x)
 
     with jax.set_mesh(make_mesh("data")):
         x = np.full((2, 1, 1, 1), 2.0, np.float32)

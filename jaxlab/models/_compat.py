@@ -1,4 +1,8 @@
-"""Differences between JAX versions that affect the models."""
+"""Differences between JAX versions that affect the models, and one private module.
+
+Only `fused_attention_stablehlo` passes the offsets of packed documents to cuDNN.
+Without it, such sequences get a dense mask, which is slower.
+"""
 
 from collections.abc import Callable
 from functools import partial
@@ -7,6 +11,39 @@ from typing import Any
 import jax
 from jax.extend import core
 from jax.sharding import AxisType, PartitionSpec
+
+from jaxlab.system.private_names import find_private
+
+
+def attend_with_offsets(
+    q_bthe: jax.Array,
+    k_btke: jax.Array,
+    v_btke: jax.Array,
+    lengths_bm: jax.Array,
+    offsets_bn: jax.Array,
+    *,
+    scale: float,
+    window: int | None,
+) -> jax.Array:
+    """Runs cuDNN's causal attention on each document; see `cudnn.find_documents`."""
+    attend = find_private(
+        "jax._src.cudnn.fused_attention_stablehlo:dot_product_attention"
+    )
+    mask_types = find_private("jax._src.cudnn.fused_attention_stablehlo:MaskType")
+    if attend is None or mask_types is None:
+        raise NotImplementedError(f"jax {jax.__version__} passes no offsets to cuDNN")
+    return attend(
+        q_bthe,
+        k_btke,
+        v_btke,
+        q_seqlen=lengths_bm,
+        kv_seqlen=lengths_bm,
+        q_offsets=offsets_bn,
+        kv_offsets=offsets_bn,
+        scale=scale,
+        mask_type=mask_types.PADDING_CAUSAL,
+        sliding_window_length=window,
+    )
 
 
 def shard_map_unchecked(

@@ -29,18 +29,15 @@ from jaxlab.errors import ConfigError
 from jaxlab.models import gpt
 from jaxlab.models.gpt_sizes import GPTSizes
 from jaxlab.models.kernels import on_cpu
-from jaxlab.models.kv_cache import Caches, KVCache, empty_backend_cache
+from jaxlab.models.kv_cache import KVCache, empty_cache
 from jaxlab.parallel.mesh import RULES, constrain
 
 PREFILL_CHUNK = 512
 """The maximum number of prompt tokens per prefill call, which bounds memory."""
 
 
-def _shard_cache(cache: Caches) -> Any:
-    names = ("batch", "kv_heads", None, None)
-    if isinstance(cache, KVCache):
-        names = (None, "batch", None, "kv_heads", None)
-    return jax.tree.map(lambda x: constrain(x, *names), cache)
+def _shard_cache(cache: KVCache) -> KVCache:
+    return jax.tree.map(lambda x: constrain(x, "batch", None, "kv_heads", None), cache)
 
 
 def _forward(model, params, cache, tokens_bt, positions_bt, **inputs):
@@ -50,8 +47,8 @@ def _forward(model, params, cache, tokens_bt, positions_bt, **inputs):
 
 
 @partial(jax.jit, static_argnames=("model", "rows", "slots"))
-def _new_backend_cache(model: GPTSizes, rows: int, slots: int) -> Caches:
-    return _shard_cache(empty_backend_cache(model, rows, slots))
+def _new_cache(model: GPTSizes, rows: int, slots: int) -> KVCache:
+    return _shard_cache(empty_cache(model, rows, slots))
 
 
 class LazyJit:
@@ -83,11 +80,11 @@ class LazyJit:
 def prefill(
     model: GPTSizes,
     params: optax.Params,
-    cache: Caches,
+    cache: KVCache,
     tokens_bt: Int[Array, "b t"],
     start: Int[Array, ""],
     **inputs: Array,
-) -> Caches:
+) -> KVCache:
     """Writes the tokens at positions start, start + 1, ... to the donated cache.
 
     `inputs` are further arguments of `gpt.GPT`, such as image embeddings.
@@ -105,7 +102,7 @@ def prefill(
 def decode(
     model: GPTSizes,
     params: optax.Params,
-    cache: Caches,
+    cache: KVCache,
     token_b: Int[Array, " b"],
     position_b: Int[Array, " b"],
     key: chex.PRNGKey,
@@ -115,7 +112,7 @@ def decode(
     top_p: float = 1.0,
     vocab: int | None = None,
     shift_b: Int[Array, " b"] | None = None,
-) -> tuple[Int[Array, " b"], Int[Array, " b"], Caches]:
+) -> tuple[Int[Array, " b"], Int[Array, " b"], KVCache]:
     """Runs one decode step: feeds each sequence its token and samples the next.
 
     Returns the sampled tokens (replicated), their positions and the updated cache,
@@ -202,7 +199,7 @@ def _compile(model, rows, size, temperature, top_k, top_p, vocab) -> Programs:
     int32 = partial(jax.ShapeDtypeStruct, dtype=jnp.int32)
     params = gpt.param_shapes(model)
     per_sequence = int32((rows,))
-    cache = jax.eval_shape(lambda: empty_backend_cache(model, rows, size.slots))
+    cache = jax.eval_shape(lambda: empty_cache(model, rows, size.slots))
     key = jax.eval_shape(lambda: jax.random.key(0))
     sampling = dict(temperature=temperature, top_k=top_k, top_p=top_p, vocab=vocab)
     shared = model, params, cache
@@ -307,7 +304,7 @@ def _decode_loop(model, params, prompts, tokens, key, programs, eos):
     rows = len(prompts)
     (chunk, padded, slots) = choose_shapes(prompts, tokens)
     tokens_bt, length_b = pad_prompts(prompts, padded)
-    cache = _new_backend_cache(model, len(tokens_bt), slots)
+    cache = _new_cache(model, len(tokens_bt), slots)
     for start in range(0, padded, chunk):
         chunk_bt = tokens_bt[:, start : start + chunk]
         cache = programs.prefill(params, cache, chunk_bt, np.int32(start))

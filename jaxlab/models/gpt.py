@@ -89,16 +89,17 @@ class Attention(nn.Module):
 
         def attend(window, q_bthe, k_btke, v_btke, cache):
             options: dict[str, Any] = dict(
-                window=window, scale=c.scales.attention, softcap=c.scales.attention_cap
+                scale=c.scales.attention, softcap=c.scales.attention_cap
             )
+            qkv = (q_bthe, k_btke, v_btke)
             if cache is not None:
                 return kv_cache.cached_attention(
-                    q_bthe, k_btke, v_btke, cache, layer, positions_bt, **options
+                    *qkv, cache, positions_bt, window=window, **options
                 )
-            out_bthe = kernels.attention(
-                q_bthe, k_btke, v_btke, mask_bts, segments_bt=segments_bt, **options
-            )
-            return out_bthe, None
+            mask = kernels.Mask(causal=True, window=window, segments_bt=segments_bt)
+            if mask_bts is not None:
+                mask = kernels.Mask(allowed_bts=mask_bts)
+            return kernels.attention(*qkv, mask, **options), None
 
         # Without its own kind, this module stands for every layer.
         kinds = c.kinds() if self.kind is None else (self.kind,)
@@ -232,7 +233,7 @@ class GPT(nn.Module):
         *,
         segments_bt: Int[Array, "b t"] | PrefixTree | None = None,
         positions_bt: Int[Array, "b t"] | None = None,
-        cache: kv_cache.Caches | None = None,
+        cache: kv_cache.KVCache | None = None,
         features: bool = False,
         embeddings_btd: Float[Array, "b t d"] | None = None,
         places_bte: Int[Array, "#b t #half"] | None = None,
@@ -283,8 +284,13 @@ class GPT(nn.Module):
         rope = rope_tables_by_kind(c, rope_positions)
         positions_bt = jnp.broadcast_to(positions_bt, (b, t))
 
-        shared = mask_bts, positions_bt, segments_bt
-        x_btd, cache = self._apply_blocks(added_nbtd, x_btd, cache, rope, *shared)
+        if cache is None or self.is_initializing():
+            shared = mask_bts, positions_bt, segments_bt
+            x_btd = self._apply_blocks(added_nbtd, x_btd, rope, *shared)
+        else:
+            x_btd, cache = self._apply_cached_blocks(
+                added_nbtd, x_btd, rope, positions_bt, cache
+            )
         x_btd = RMSNorm(c.norm_eps, name="norm")(x_btd)
         if features:
             return x_btd if cache is None else (x_btd, cache)
@@ -301,42 +307,53 @@ class GPT(nn.Module):
         logits_btv = compute_logits(c, x_btd, kernel_dv, by_hand, few_rows=few_rows)
         return logits_btv if cache is None else (logits_btv, cache)
 
-    def _apply_blocks(self, added_nbtd, x_btd, cache, rope, *shared):
+    def _apply_blocks(self, added_nbtd, x_btd, rope, *shared):
         c = self.model
-        block = _block_class(self.model)
-        kinds = self.model.kinds()
-        deepstack = partial(_add_deepstack, added_nbtd)
+        block = _block_class(c)
+        kinds = c.kinds()
         if c.scan:
             rope_at = _rope_by_layer(rope, kinds)
+
+            def apply_layer(block, x_btd, layer):
+                x_btd, _ = block(x_btd, None, rope_at(layer), *shared, layer)
+                return _add_deepstack(added_nbtd, layer, x_btd), None
+
             layers = nn.scan(
-                lambda block, carry, layer: (
-                    deepstack(layer, *block(*carry, rope_at(layer), *shared, layer)),
-                    None,
-                ),
+                apply_layer,
                 length=c.layers,
                 variable_axes={"params": 0, ROUTING: 1},
                 split_rngs={"params": True},
                 metadata_params={nn.PARTITION_NAME: None},
             )
-            index_l = jnp.arange(c.layers)
             block = block(c, self.by_hand, name="layers")
-            return layers(block, (x_btd, cache), index_l)[0]
-        if cache is not None and not self.is_initializing():
-            params = self.variables["params"]
-            for i, kind in enumerate(kinds):
-                variables = {"params": params[f"layer_{i}"]}
-                rest = (rope[kind], *shared, i)
-                x_btd, layer_cache = _apply_cached_block(
-                    c, kind, variables, x_btd, kv_cache.get_layer_cache(cache, i), *rest
-                )
-                cache = kv_cache.set_layer_cache(cache, i, layer_cache)
-                x_btd, cache = deepstack(i, x_btd, cache)
-            return x_btd, cache
+            return layers(block, x_btd, jnp.arange(c.layers))[0]
         for i, kind in enumerate(kinds):
             module: Any = block(c, self.by_hand, kind=kind, name=f"layer_{i}")
-            outputs = module(x_btd, cache, rope[kind], *shared, i)
-            x_btd, cache = deepstack(i, *outputs)
-        return x_btd, cache
+            x_btd, _ = module(x_btd, None, rope[kind], *shared, i)
+            x_btd = _add_deepstack(added_nbtd, i, x_btd)
+        return x_btd
+
+    def _apply_cached_blocks(self, added_nbtd, x_btd, rope, positions_bt, cache):
+        """Unrolls the layers even under `scan`, since each has a cache of its own."""
+        c = self.model
+        params = nn.unbox(self.variables["params"])
+        updated = []
+        for i, kind in enumerate(c.kinds()):
+            variables = {"params": get_layer_params(params, i)}
+            layer_cache = cache.k_lbske[i], cache.v_lbske[i]
+            x_btd, layer_cache = _apply_cached_block(
+                c, kind, variables, x_btd, layer_cache, rope[kind], None, positions_bt
+            )
+            x_btd = _add_deepstack(added_nbtd, i, x_btd)
+            updated.append(layer_cache)
+        return x_btd, kv_cache.KVCache(*zip(*updated, strict=True))
+
+
+def get_layer_params(params: Mapping[str, Any], layer: int) -> Any:
+    """Returns one block's parameters, whether or not the layers are stacked."""
+    if "layers" in params:
+        return jax.tree.map(lambda x: x[layer], params["layers"])
+    return params[f"layer_{layer}"]
 
 
 def _find_positions(segments_bt: Any, length: int) -> Array:
@@ -365,8 +382,9 @@ def _block_class(model: GPTSizes) -> Any:
     policies = jax.checkpoint_policies
     dots = policies.save_from_both_policies(
         policies.dots_with_no_batch_dims_saveable,
-        policies.save_only_these_names(ADAPTED_OUTPUT, kernels.SAVED_ATTENTION),
+        policies.save_only_these_names(ADAPTED_OUTPUT),
     )
+    dots = policies.save_from_both_policies(dots, kernels.is_kernel_result)
     policy = dots if model.remat == "dots" else None
     # A scan already keeps XLA from merging the recomputation with the forward pass.
     return nn.remat(Block, prevent_cse=not model.scan, policy=policy)
@@ -435,13 +453,13 @@ def _apply_block(
     return _block_class(model)(model).apply({"params": params}, *args, **options)
 
 
-def _add_deepstack(added_nbtd, layer, x_btd, cache):
+def _add_deepstack(added_nbtd, layer, x_btd):
     """Adds a layer's DeepStack residual, if it has one; `layer` may be traced."""
     if added_nbtd is None or (isinstance(layer, int) and layer >= len(added_nbtd)):
-        return x_btd, cache
+        return x_btd
     last = len(added_nbtd) - 1
     residual_btd = added_nbtd[jnp.minimum(layer, last)].astype(x_btd.dtype)
-    return x_btd + jnp.where(layer <= last, residual_btd, 0), cache
+    return x_btd + jnp.where(layer <= last, residual_btd, 0)
 
 
 @partial(jax.jit, static_argnums=(0, 1))

@@ -1,16 +1,16 @@
 """A dropless mixture-of-experts (MoE) layer with top-k routing.
 
-Rows (one per token and selected expert) are sorted into fixed-size blocks of one expert
-each, and each block is multiplied by a gathered copy of its expert's matrix. All shapes
-are thus static and every backend runs a batched matmul; padding adds 25% to the work.
-(On CPU, `jax.lax.ragged_dot` would multiply each row by all experts.)
+Rows (one per token and selected expert) are sorted by expert, and a grouped matmul
+multiplies each by its expert's matrices. Where there is no kernel for that, they are
+sorted into fixed-size blocks of one expert each, and each block is multiplied by a
+gathered copy of its expert's matrix; padding then adds 25% to the work.
 
 Tensor parallelism shards the hidden width of every expert, so the load is balanced
 whatever the routing.
 
 Shape suffixes: b batch, t sequence, d width, f hidden width; g batch shards, p hidden
 shards; m tokens per shard, k experts per token, r = m k; n experts, s blocks, c block
-capacity, q = s c.
+capacity, q sorted rows: r, or s c with blocks.
 """
 
 from functools import partial
@@ -23,6 +23,7 @@ from jaxtyping import Array, Float, Int
 
 from jaxlab.core.model import Routing
 from jaxlab.models.gpt_sizes import GPTSizes
+from jaxlab.models.kernels import grouped_matmul, per_device
 from jaxlab.models.layers import Linear, get_param
 from jaxlab.parallel.collectives import (
     broadcast_over_batch,
@@ -95,33 +96,72 @@ class Experts(nn.Module):
         )
         x_gpmd = jnp.repeat(x_gmd[:, None], mlp_shards, axis=1)
         x_gpmd = constrain(x_gpmd, "batch", "mlp", None, None)
-        apply_experts = partial(_apply_experts, GATED_ACTIVATIONS[c.activation])
-        apply_experts = jax.vmap(apply_experts, (0, 0, None, None))
-        matrix_axis = None
-        if lookup_aborts_partitioner("mlp"):
-            # The gradient of the experts' gather is then summed outside its scatter.
-            matrices = tuple(
-                broadcast_over_batch(w, batch_shards, "mlp") for w in matrices
-            )
-            matrix_axis = 0
-        y_gpmd = jax.vmap(apply_experts, (matrix_axis, 0, 0, 0))(
-            matrices, x_gpmd, choice_gmk, prob_gmk
-        )
+        shards = tuple(jax.ShapeDtypeStruct(w.shape[1:], w.dtype) for w in matrices)
+        is_even = per_device.shards_evenly(len(x_btd), hidden)
+        kernel = grouped_matmul.find_kernel(choice_gmk[0].size, shards, is_even)
+        apply_experts = partial(_apply_experts, GATED_ACTIVATIONS[c.activation], kernel)
+        map_shards = _vmap_over_shards if kernel is None else _map_over_devices
+        y_gpmd = map_shards(apply_experts, matrices, x_gpmd, choice_gmk, prob_gmk)
         return scatter_sequence(y_gpmd.sum(1).reshape(x_btd.shape), self.by_hand)
 
 
-def _apply_experts(activation, matrices, x_md, choice_mk, prob_mk):
-    """Dispatches tokens to their experts and combines the outputs."""
+def _vmap_over_shards(apply_experts, matrices, x_gpmd, choice_gmk, prob_gmk):
+    """Calls `apply_experts` for each shard, and leaves the partitioning to XLA."""
+    apply_experts = jax.vmap(apply_experts, (0, 0, None, None))
+    matrix_axis = None
+    if lookup_aborts_partitioner("mlp"):
+        # The gradient of the experts' gather is then summed outside its scatter.
+        matrices = tuple(broadcast_over_batch(w, len(x_gpmd), "mlp") for w in matrices)
+        matrix_axis = 0
+    return jax.vmap(apply_experts, (matrix_axis, 0, 0, 0))(
+        matrices, x_gpmd, choice_gmk, prob_gmk
+    )
+
+
+def _map_over_devices(apply_experts, matrices, x_gpmd, choice_gmk, prob_gmk):
+    """Calls `apply_experts` on each device's shard, since XLA cannot split a kernel."""
+    g, p = x_gpmd.shape[:2]
+
+    def apply_to_shard(*arguments):
+        *operands, choice_1mk = arguments
+        x_md, prob_mk, *matrices = (x[0, 0, 0] for x in operands)
+        return apply_experts(matrices, x_md, choice_1mk[0], prob_mk)[None, None, None]
+
+    # `per_device` expects the shards of the batch and the width on axes 0 and 2.
+    operands = (
+        x_gpmd[:, None],
+        jnp.broadcast_to(prob_gmk[:, None, None], (g, 1, p, *prob_gmk.shape[1:])),
+        *(jnp.broadcast_to(w, (g, 1, *w.shape)) for w in matrices),
+    )
+    if per_device.is_one_device():
+        return apply_to_shard(*operands, choice_gmk)[:, 0]
+    return per_device.map_over_devices(apply_to_shard, operands, choice_gmk)[:, 0]
+
+
+def _apply_experts(activation, kernel, matrices, x_md, choice_mk, prob_mk):
+    """Dispatches tokens to their experts and combines the outputs.
+
+    `kernel` is a `GroupedMatmul`, or None for padded blocks.
+    """
     gate_ndf, up_ndf, down_nfd = matrices
-    blocks = sort_into_blocks(choice_mk.reshape(-1), len(gate_ndf))
-    row_q = blocks.row_sc.reshape(-1)
-    slot_r = blocks.place_r
+    choice_r = choice_mk.reshape(-1)
+    if kernel is None:
+        blocks = sort_into_blocks(choice_r, len(gate_ndf))
+        row_q = blocks.row_sc.reshape(-1)
+        slot_r = blocks.place_r
+        multiply = partial(_multiply_blocks, expert_s=blocks.expert_s)
+    else:
+        row_q = jnp.argsort(choice_r)
+        slot_r = jnp.argsort(row_q)  # the inverse permutation
+        sizes_n = jax.nn.one_hot(choice_r, len(gate_ndf), dtype=jnp.int32).sum(0)
+
+        def multiply(x_qd, w_ndf):
+            return kernel(x_qd, w_ndf, sizes_n)
+
     x_rd = jnp.repeat(x_md, choice_mk.shape[1], axis=0)
-    x_scd = _permute_rows(x_rd, row_q, slot_r).reshape(*blocks.row_sc.shape, -1)
-    h_scf = activation(_expert_matmul(x_scd, gate_ndf, blocks.expert_s))
-    h_scf *= _expert_matmul(x_scd, up_ndf, blocks.expert_s)
-    y_scd = _expert_matmul(h_scf, down_nfd, blocks.expert_s)
-    y_rd = _permute_rows(y_scd.reshape(-1, x_md.shape[1]), slot_r, row_q)
+    x_qd = _permute_rows(x_rd, row_q, slot_r)
+    h_qf = activation(multiply(x_qd, gate_ndf)) * multiply(x_qd, up_ndf)
+    y_rd = _permute_rows(multiply(h_qf, down_nfd), slot_r, row_q)
     y_mkd = y_rd.reshape(*choice_mk.shape, -1) * prob_mk[..., None]
     return y_mkd.sum(1).astype(x_md.dtype)
 
@@ -142,9 +182,10 @@ _permute_rows.defvjp(
 
 
 @jax.checkpoint
-def _expert_matmul(x_scd, w_ndf, expert_s):
+def _multiply_blocks(x_qd, w_ndf, expert_s):
     """Multiplies each block by its expert's matrix; the gather is rematerialized."""
-    return jnp.einsum("scd,sdf->scf", x_scd, w_ndf[expert_s])
+    x_scd = x_qd.reshape(len(expert_s), -1, x_qd.shape[1])
+    return jnp.einsum("scd,sdf->scf", x_scd, w_ndf[expert_s]).reshape(len(x_qd), -1)
 
 
 class Blocks(NamedTuple):

@@ -10,7 +10,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, Int
 
-from jaxlab.models import kernels
 from jaxlab.models.gpt_sizes import GPTSizes
 
 RopeTables = tuple[Float[Array, "#b t half"], Float[Array, "#b t half"]]
@@ -95,9 +94,6 @@ def apply_rope(
 ) -> Float[Array, "b t h e"]:
     """Rotates each pair (i, i + e/2) of a head by its angle, in float32."""
     cos, sin = (x[:, :, None] for x in rope_bte)
-    # The halves (a, b) become (a cos - b sin, b cos + a sin), which is
-    # (a, b) (cos, cos) + (b, a) (-sin, sin) elementwise.
-    cos = jnp.concatenate([cos, cos], axis=-1)
-    sin = jnp.concatenate([-sin, sin], axis=-1)
-    y_bthe = kernels.rotate_halves(x_bthe.astype(jnp.float32), cos, sin)
-    return y_bthe.astype(x_bthe.dtype)
+    first, second = jnp.split(x_bthe.astype(jnp.float32), 2, axis=-1)
+    halves = (first * cos - second * sin, second * cos + first * sin)
+    return jnp.concatenate(halves, axis=-1).astype(x_bthe.dtype)

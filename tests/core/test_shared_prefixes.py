@@ -15,6 +15,7 @@ from jaxlab import config, core, data
 from jaxlab.core import chunked_loss
 from jaxlab.core.model import VariablesApply
 from jaxlab.models import kernels
+from jaxlab.models.kernels import cudnn
 from jaxlab.parallel.host_batch import local_rows, put_batch
 from jaxlab.parallel.mesh import make_partial_mesh
 from jaxlab.training.program import build_program
@@ -115,8 +116,11 @@ def test_dpo_in_chunks_equals_the_formula(monkeypatch, share):
 def test_the_gpu_kernel_gets_the_same_mask():
     tree = jax.tree.map(lambda x: x[0], make_batch(draw_rows(0, 8), False).segments_abt)
     q, k, v = jax.random.normal(jax.random.key(0), (3, ROWS, LENGTH, 2, 8))
-    flash = kernels.flash_attention(q, k, v, tree, window=5, implementation="xla")
-    assert_close(flash, kernels.attention(q, k, v, segments_bt=tree, window=5))
+    mask = kernels.Mask(causal=True, window=5, segments_bt=tree)
+    flash = cudnn.attend(
+        q, k, v, mask, scale=1.0, softcap=None, flash=jax.nn.dot_product_attention
+    )
+    assert_close(flash, kernels.attention(q, k, v, mask, scale=1.0))
 
 
 LAYOUTS = {

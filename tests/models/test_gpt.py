@@ -5,7 +5,6 @@ shares only the parameters with the model.
 """
 
 import dataclasses
-from functools import partial
 
 import chex
 import jax
@@ -295,64 +294,6 @@ def test_cache_aliasing_padding_preserves_results(rows, d, f, padded):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("t", "window", "document"), [(391, 150, 200), (700, None, None)]
-)
-def test_block_causal_attention_skips_masked_keys(t, window, document):
-    q = normal((1, t, 4, 8), "float32")
-    k, v = (normal((1, t, 2, 8), "float32", seed=i) for i in (1, 2))
-    segments_bt = document and jnp.arange(t)[None] // document
-    ours, plain = (
-        partial(kernels.attention, plain=p, segments_bt=segments_bt, window=window)
-        for p in (False, True)
-    )
-    tree_close(value_and_vjp(ours, q, k, v), value_and_vjp(plain, q, k, v), 1e-5)
-    few, all_ = (jax.jit(f).lower(q, k, v).cost_analysis() for f in (ours, plain))
-    assert few["flops"] < 0.75 * all_["flops"]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "mask,heads,kv_heads,dtype",
-    [
-        ("causal", 4, 4, "float32"),
-        ("cache", 4, 2, "bfloat16"),
-        ("causal", 6, 1, "bfloat16"),
-        ("segments", 4, 2, "float32"),
-        ("segments", 4, 2, "bfloat16"),
-        ("cache", 6, 1, "float32"),
-    ],
-)
-def test_attention_matches_jax(mask, heads, kv_heads, dtype):
-    t, s = (3, 11) if mask == "cache" else (7, 7)
-    q = normal((2, t, heads, 8), dtype)
-    k, v = (normal((2, s, kv_heads, 8), dtype, seed=i) for i in (1, 2))
-    mask_bts = {
-        "causal": lambda: None,
-        "segments": lambda: kernels.causal_mask(
-            jnp.arange(t)[None],
-            jnp.arange(s)[None],
-            jnp.arange(2 * t).reshape(2, t) // 3,
-        ),
-        "cache": lambda: kernels.causal_mask(
-            jnp.array([[2, 3, 4], [7, 8, 9]]), jnp.arange(s)[None]
-        ),
-    }[mask]()
-    got, expected = (
-        value_and_vjp(lambda *x, p=p: kernels.attention(*x, mask_bts, p), q, k, v)
-        for p in (False, True)
-    )
-    tree_close(got, expected, 1e-5 if dtype == "float32" else 0.05)
-
-
-def test_fully_masked_query_is_finite():
-    x = normal((1, 2, 1, 4), "float32")
-    mask_bts = jnp.array([[[False, False], [True, True]]])
-    out = value_and_vjp(lambda q: kernels.attention(q, x, x, mask_bts, False), x)
-    assert all(np.isfinite(y).all() for y in out)
-
-
-@pytest.mark.slow
 @settings(max_examples=25)
 @given(
     positions=st.lists(st.integers(0, 9), min_size=4, max_size=4),
@@ -360,11 +301,11 @@ def test_fully_masked_query_is_finite():
 )
 def test_causal_mask_entry_by_entry(positions, segments):
     slots = np.arange(4) if segments is not None else np.arange(6)
-    got = kernels.causal_mask(
-        jnp.array([positions]),
-        jnp.array(slots)[None],
-        None if segments is None else jnp.array([segments]),
-    )
+    got = kernels.causal_mask(jnp.array([positions]), jnp.array(slots)[None])
+    if segments is not None:
+        positions = range(4)
+        mask = kernels.Mask(causal=True, segments_bt=jnp.array([segments]))
+        got = mask.to_dense(jnp.arange(4), 4)
     for t in range(4):
         for s in range(len(slots)):
             same = segments is None or segments[t] == segments[s]

@@ -1,152 +1,225 @@
-"""cuDNN flash attention: its semantics on CPU, and AOT compilation for H100s."""
+"""Attention: each kernel's padding, masks and offsets against the formula in NumPy."""
 
-import re
+import dataclasses
 from functools import partial
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from jax.sharding import NamedSharding, PartitionSpec
 
 from jaxlab.config import MeshShape
+from jaxlab.data import PrefixTree
 from jaxlab.models import kernels
-from jaxlab.overlap import target_mesh
-from jaxlab.overlap._compat import absent_gpu_options, assume_cudnn
+from jaxlab.models.kernels import Mask, cudnn, mosaic, plain
 from jaxlab.parallel import make_mesh
+from tests.support.cases import slow_after
 
-CUDNN_CALL = r"__cudnn\$fmha|CustomSPMDPartitioning"
-"""How a call of cuDNN appears before compilation."""
-
-
-def heads(*shape, seed):
-    return jnp.asarray(np.random.default_rng(seed).normal(size=shape), jnp.float32)
+SCALE = 0.3
+KINDS = ("packed", "decode", "causal", "tree", "prefill", "padded", "full", "dense")
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("window", [None, 1, 3])
-@pytest.mark.parametrize("segmented", [False, True])
-def test_flash_attention_matches_attention(window, segmented):
-    """Runs the same call with XLA's implementation."""
-    q, k, v = heads(2, 8, 4, 8, seed=0), *(heads(2, 8, 2, 8, seed=i) for i in (1, 2))
-    segments = jnp.array([[1, 1, 1, 2, 2, 2, 2, 0], [1, 2, 3, 3, 3, 3, 3, 3]])
-    segments = segments if segmented else None
-    flash = kernels.flash_attention(
-        q, k, v, segments, window=window, scale=0.3, implementation="xla"
+def draw_case(kind, t, e=12, window=None, b=2, seed=0):
+    """Returns q, k and v, a mask, and the same mask as bool[b, t, s], made by loops."""
+    rng = np.random.default_rng(seed)
+    s = t + 9 if kind in ("decode", "prefill") else t
+    t = 1 if kind == "decode" else t
+    ids = np.cumsum(rng.random((b, s)) < 4 / s, axis=1, dtype=np.int32)
+    if kind == "many":
+        ids = np.tile(np.arange(s, dtype=np.int32) // 2, (b, 1))
+    if kind == "repeated":
+        ids = np.tile(np.arange(s, dtype=np.int32) // 3 % 2, (b, 1))
+    lengths = rng.integers(t if kind == "prefill" else 1, s + 1, b).astype(np.int32)
+    # Two rows share the first third of a tree's sequence, and each has another third.
+    index = np.tile(np.arange(s, dtype=np.int32), (b, 1))
+    third = s // 3
+    positions = np.where(index < 2 * third, index, index - third)
+    stops = np.where(index // max(third, 1) == 1, 2 * third, s).astype(np.int32)
+    random = (rng.random((b, t, s)) < 0.5) | np.eye(t, s, dtype=bool)
+
+    def is_allowed(row, i, j):
+        query = lengths[row] - t + i if kind in ("decode", "prefill") else i
+        if kind in ("padded", "full", "dense"):
+            return {"padded": j < lengths[row], "dense": random[row, i, j]}.get(kind, 1)
+        if kind == "tree":
+            is_near = positions[row, i] - positions[row, j] < (window or s)
+            return j <= i < stops[row, j] and is_near
+        is_own = kind in ("causal", "decode", "prefill") or ids[row, i] == ids[row, j]
+        return is_own and 0 <= query - j < (window or s)
+
+    dense = np.array([is_allowed(*x) for x in np.ndindex(b, t, s)], bool)
+    dense = dense.reshape(b, t, s)
+    causal = Mask(causal=True, window=window)
+    mask = {
+        "causal": causal,
+        "tree": dataclasses.replace(causal, segments_bt=PrefixTree(positions, stops)),
+        "decode": Mask(key_lengths_b=lengths, allowed_bts=window and dense),
+        "prefill": Mask(key_lengths_b=lengths, allowed_bts=dense),
+        "padded": Mask(key_lengths_b=lengths),
+        "full": Mask(),
+        "dense": Mask(allowed_bts=dense),
+    }.get(kind, dataclasses.replace(causal, segments_bt=ids))
+    shapes = (b, t, 4, e), (b, s, 2, e), (b, s, 2, e)
+    return [rng.normal(size=shape).astype(np.float32) for shape in shapes], mask, dense
+
+
+def attend_in_numpy(q, k, v, dense, softcap=None):
+    """Returns the result, and its gradients for the cotangent `cos(index)`."""
+    q, k, v = (np.asarray(x).astype(np.float64) for x in (q, k, v))
+    heads_k, heads_v = (np.repeat(x, 2, axis=2).swapaxes(1, 2) for x in (k, v))
+    heads_q, dout = q.swapaxes(1, 2), make_cotangent(q).swapaxes(1, 2)
+    logits = SCALE * heads_q @ heads_k.mT
+    slope = 1 / np.cosh(logits / softcap) ** 2 if softcap else 1
+    logits = softcap * np.tanh(logits / softcap) if softcap else logits
+    weights = np.exp(logits - logits.max()) * dense[:, None]
+    weights /= weights.sum(-1, keepdims=True)
+    dweights = dout @ heads_v.mT
+    dlogits = weights * (dweights - (weights * dweights).sum(-1, keepdims=True))
+    dlogits *= slope * SCALE
+    out, dq = weights @ heads_v, dlogits @ heads_k
+    dk, dv = (x[:, ::2] + x[:, 1::2] for x in (dlogits.mT @ heads_q, weights.mT @ dout))
+    return [x.swapaxes(1, 2) for x in (out, dq, dk, dv)]
+
+
+def make_cotangent(q):
+    return np.cos(np.arange(q.size, dtype=np.float32)).reshape(q.shape)
+
+
+def check(attend, qkv, mask, dense, softcap=None, tolerance=1e-5):
+    def run(qkv, mask):
+        function = partial(attend, mask=mask, scale=SCALE, softcap=softcap)
+        out, vjp = jax.vjp(function, *qkv)
+        return out, *vjp(make_cotangent(out).astype(out.dtype))
+
+    expected = attend_in_numpy(*qkv, dense, softcap)
+    for ours, theirs in zip(jax.jit(run)(qkv, mask), expected, strict=True):
+        assert ours.dtype == qkv[0].dtype
+        atol = tolerance * max(np.abs(theirs).max(), 1)
+        np.testing.assert_allclose(np.float32(ours), theirs, atol=atol)
+
+
+def flash_by_xla(q, k, v, **options):
+    """Stands for cuDNN: it has the same interface, and checks cuDNN's limits."""
+    assert q.shape[1] % 2 == k.shape[1] % 2 == q.shape[3] % 8 == 0
+    if "mask" in options:
+        assert "local_window_size" not in options
+        assert options["mask"].shape[1:] == (1, q.shape[1], k.shape[1])
+        assert "key_value_seq_lengths" in options or k.shape[1] % 128 == 0
+    return jax.nn.dot_product_attention(q, k, v, **options)
+
+
+def flash_with_offsets_by_xla(q, k, v, lengths_bm, offsets_bn, *, scale, window):
+    """Attends within each document, as JAX's docstring of `q_offsets` describes."""
+    index = jnp.arange(q.shape[1])[None, None]
+    starts = offsets_bn[:, :-1, None]
+    inside_bmt = (starts <= index) & (index < starts + lengths_bm[..., None])
+    mask = (inside_bmt[..., None] & inside_bmt[:, :, None]).any(1)[:, None]
+    sizes = window and (window - 1, 0)
+    out = jax.nn.dot_product_attention(
+        q, k, v, mask=mask, is_causal=True, scale=scale, local_window_size=sizes
     )
-    ours = kernels.attention(q, k, v, segments_bt=segments, window=window, scale=0.3)
-    np.testing.assert_allclose(flash, ours, rtol=1e-5, atol=1e-5)
+    # cuDNN leaves the tokens outside all documents unwritten.
+    return jnp.where(inside_bmt.any(1)[..., None, None], out, jnp.nan)
+
+
+@pytest.mark.parametrize("kind", slow_after(1, KINDS))
+@pytest.mark.parametrize("window, softcap", slow_after(1, [(3, 2.0), (None, None)]))
+def test_plain_attention_matches_the_formula(kind, window, softcap):
+    check(kernels.attention, *draw_case(kind, 11, window=window), softcap)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("window, document", [(None, None), (100, None), (None, 70)])
-def test_selected_kernel_matches_float32_attention(window, document):
-    """Under `make test-device`, this runs cuDNN's or the splash kernel."""
-    b, t = jax.device_count(), 256
-    qkv = [
-        heads(b, t, h, 64, seed=i).astype("bfloat16") for i, h in enumerate((2, 1, 1))
-    ]
-    time = jnp.tile(jnp.arange(t), (b, 1))
-    segments = document and time // document
-    mask = kernels.causal_mask(time, time, segments, window)
+@pytest.mark.parametrize("kind", ["tree", "prefill", "packed"])
+def test_large_logits_are_computed_in_blocks(monkeypatch, kind):
+    monkeypatch.setattr(plain, "MAX_LOGITS", 100)
+    qkv, mask, dense = draw_case(kind, 11, window=5)
+    check(kernels.attention, qkv, mask, dense)
+    gradient = jax.grad(lambda q: kernels.attention(q, *qkv[1:], mask).sum())
+    logits = f"f32[2,2,2,11,{dense.shape[2]}]"
+    assert logits not in str(jax.make_jaxpr(gradient)(qkv[0]))
+    monkeypatch.undo()
+    assert logits in str(jax.make_jaxpr(lambda q: gradient(q))(qkv[0]))
 
-    def differentiate(dtype, **options):
-        def run(*qkv):
-            out, vjp = jax.vjp(partial(kernels.attention, **options), *qkv)
-            return out, *vjp(jnp.cos(out))
 
-        return jax.jit(run)(*(np.asarray(x).astype(dtype) for x in qkv))
+def test_fully_masked_query_is_finite():
+    x = jnp.ones((1, 2, 1, 4))
+    mask = Mask(allowed_bts=jnp.array([[[False, False], [True, True]]]))
+    out, vjp = jax.vjp(jax.jit(lambda q: kernels.attention(q, x, x, mask)), x)
+    assert np.isfinite(out).all() and np.isfinite(vjp(out)).all()
 
+
+@pytest.mark.parametrize("kind", slow_after(2, KINDS))
+@pytest.mark.parametrize("t, window", slow_after(1, [(11, 3), (12, None)]))
+def test_padding_for_cudnn_changes_nothing(kind, t, window):
+    attend = partial(cudnn.attend, flash=flash_by_xla)
+    check(attend, *draw_case(kind, t, window=window))
+
+
+@pytest.mark.parametrize(
+    "kind, t, window",
+    slow_after(
+        1,
+        [("packed", 21, 3), ("packed", 40, None), ("many", 99, 1), ("repeated", 13, 9)],
+    ),
+)
+def test_offsets_for_cudnn_change_nothing(kind, t, window):
+    attend = partial(
+        cudnn.attend_packed,
+        flash=flash_by_xla,
+        flash_with_offsets=flash_with_offsets_by_xla,
+    )
+    check(attend, *draw_case(kind, t, window=window))
+
+
+def test_documents_have_the_offsets_that_cudnn_expects():
+    find = jax.jit(partial(cudnn.find_documents, limit=3))
+    lengths, offsets, is_complete = find(np.array([[1, 1, 2, 2, 2], [4, 5, 5, 0, 0]]))
+    np.testing.assert_array_equal(lengths, [[2, 3, -1], [1, 2, 2]])
+    np.testing.assert_array_equal(offsets, [[0, 2, 5, -1], [0, 1, 3, 5]])
+    assert is_complete
+    assert not find(np.array([[1, 1, 1, 1, 1], [1, 2, 3, 4, 4]]))[2]
+    assert not find(np.array([[1, 1, 1, 1, 1], [1, 2, 2, 1, 1]]))[2]
+
+
+@pytest.mark.slow
+@pytest.mark.requires("tokamax")
+@pytest.mark.parametrize("kind", ["tree", "causal", "prefill"])
+def test_tokamax_gets_the_same_mask_and_cap(kind):
+    qkv, mask, dense = draw_case(kind, 11, window=3)
+    attend = partial(mosaic.attend, implementation="xla")
+    check(attend, [x.astype(jnp.bfloat16) for x in qkv], mask, dense, 2.0, 0.03)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "kind, t, e, window, softcap",
+    [
+        ("causal", 256, 64, None, None),
+        ("packed", 191, 64, 100, None),
+        *(
+            pytest.param(*case, marks=pytest.mark.campaign)
+            for case in [
+                ("causal", 255, 20, 100, None),
+                ("packed", 256, 128, None, None),
+                ("many", 255, 64, None, None),
+                ("tree", 192, 64, 50, None),
+                ("packed", 191, 256, 100, 2.0),
+                ("causal", 256, 128, 100, 2.0),
+                ("prefill", 33, 64, None, None),
+                ("prefill", 33, 256, 20, 2.0),
+                ("decode", 247, 64, None, None),
+                ("decode", 247, 128, 20, None),
+                ("decode", 247, 256, None, 2.0),
+                ("padded", 63, 80, None, None),
+                ("full", 169, 72, None, None),
+                ("dense", 191, 64, None, None),
+            ]
+        ),
+    ],
+)
+def test_selected_kernel_matches_float32_attention(kind, t, e, window, softcap):
+    """Under `make test-device`, this runs the accelerator's kernels in all cases."""
+    qkv, mask, dense = draw_case(kind, t, e, window, b=max(jax.device_count(), 2))
+    qkv = [x.astype(jnp.bfloat16) for x in qkv]
     with jax.set_mesh(make_mesh(MeshShape())):
-        actual = differentiate(jnp.bfloat16, segments_bt=segments, window=window)
-    expected = differentiate(jnp.float32, mask_bts=mask, plain=True)
-    for ours, theirs in zip(actual, expected, strict=True):
-        tolerance = 0.03 * np.abs(theirs).max()  # bfloat16 has 8 bits
-        np.testing.assert_allclose(np.float32(ours), theirs, atol=tolerance)
-
-
-@pytest.fixture
-def cudnn(monkeypatch):
-    """Yields a setter for the cuDNN version check, the only part compilation needs."""
-    module = "jax._src.cudnn.fused_attention_stablehlo"
-    kernels._cudnn_supports.cache_clear()
-    yield lambda version: monkeypatch.setattr(f"{module}.check_cudnn_version", version)
-    kernels._cudnn_supports.cache_clear()
-
-
-def lower_gradient(
-    t=256, width=64, dtype=jnp.bfloat16, segments=False, manual_axes=None, **options
-):
-    """Lowers attention's gradient for 8 H100s, with the given manual axes."""
-    mesh = target_mesh("cuda:h100:8", {"data": 4, "tensor": 2})
-    rows = NamedSharding(mesh, PartitionSpec("data"))
-    by_head = NamedSharding(mesh, PartitionSpec("data", None, "tensor"))
-    q, k = (
-        jax.ShapeDtypeStruct((8, t, heads, width), dtype, sharding=by_head)
-        for heads in (8, 4)
-    )
-    segment_args = [jax.ShapeDtypeStruct((8, t), jnp.int32, sharding=rows)] * segments
-
-    def total(q, k, v, segments=None):
-        out = kernels.attention(q, k, v, None, True, segments_bt=segments, **options)
-        return out.astype(jnp.float32).sum()
-
-    gradient = jax.grad(total, (0, 1, 2))
-    with jax.set_mesh(mesh):
-        if manual_axes:
-            rows = PartitionSpec("data")
-            gradient = jax.shard_map(
-                gradient, in_specs=rows, out_specs=rows, axis_names=manual_axes
-            )
-        return jax.jit(gradient).lower(q, k, k, *segment_args)
-
-
-@pytest.mark.slow
-@pytest.mark.requires("jax_cuda13_plugin")
-@pytest.mark.parametrize(
-    "options, window",
-    [
-        ({"manual_axes": {"data"}}, 0),
-        ({"window": 100}, 100),
-        ({"segments": True, "window": 100}, 0),
-        ({}, 0),
-        ({"segments": True}, 0),
-    ],
-)
-def test_h100_uses_cudnn_without_communication(cudnn, options, window):
-    with assume_cudnn((9, 0)):
-        lowered = lower_gradient(**options)
-    assert re.search(CUDNN_CALL, lowered.as_text())
-    text = lowered.compile(absent_gpu_options()).as_text()
-    calls = re.findall(r'custom_call_target="__cudnn\$fmha(\w+)', text)
-    bias = "ScaleBias" if "segments" in options else ""
-    assert calls == [f"{bias}Softmax", f"{bias}SoftmaxBackward"]
-    assert set(re.findall(r'"sliding_window_length": (\d+)', text)) == {str(window)}
-    assert not re.search(r"all-gather|all-to-all|all-reduce|collective", text)
-    assert not re.search(r"\[2,4,256,256\]", text)  # no [b, h, t, t] logits
-
-
-@pytest.mark.slow
-@pytest.mark.requires("jax_cuda13_plugin")
-@pytest.mark.parametrize(
-    "options",
-    [
-        {"width": 12},
-        {"dtype": jnp.float32},
-        {"t": 255, "segments": True},
-        {"softcap": 30.0},
-    ],
-)
-def test_unsupported_cases_fall_back_from_cudnn(cudnn, options):
-    cudnn(lambda: 91000)
-    assert not re.search(CUDNN_CALL, lower_gradient(**options).as_text())
-
-
-@pytest.mark.slow
-@pytest.mark.requires("jax_cuda13_plugin")
-def test_gpu_programs_lower_without_cudnn(cudnn):
-    def missing():
-        raise RuntimeError("cuDNN not found.")
-
-    cudnn(missing)
-    assert not re.search(CUDNN_CALL, lower_gradient().as_text())
+        check(kernels.attention, qkv, mask, dense, softcap, 0.03)  # 8 bits

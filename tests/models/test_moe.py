@@ -13,7 +13,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 from jaxlab import config
 from jaxlab.errors import ConfigError
 from jaxlab.models import gpt
-from jaxlab.models.moe import _apply_experts, sort_into_blocks
+from jaxlab.models.moe import Experts, _apply_experts, sort_into_blocks
 from jaxlab.parallel.host_batch import batch_sharding
 from jaxlab.parallel.mesh import partition_spec
 from tests.strategies.support.gradients import (
@@ -93,6 +93,36 @@ def test_independent_replicas_match_one_device():
         close(grads, jax.jit(gradient)(params, rows), 2e-5)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("width, tokens", [(128, 167), campaign(192, 1)])
+def test_selected_matmul_matches_float32_experts(width, tokens):
+    """Under `make test-device`, this runs the GPU's grouped matmul."""
+    model = config.GPT(width=width, mlp=256, experts=6).resolved(64)
+    rng = np.random.default_rng(0)
+    x = rng.normal(size=(jax.device_count(), tokens, width)).astype(jnp.bfloat16)
+    # These logits are exact in bfloat16, so both dtypes choose the same experts.
+    x[..., :6] = rng.permuted(
+        np.broadcast_to(np.arange(6) / 4, x[..., :6].shape), axis=2
+    )
+    params = {
+        "router": {"kernel": np.eye(width, 6, dtype="f")},
+        "gate": rng.normal(size=(6, width, 256)).astype("f") / 16,
+        "up": rng.normal(size=(6, width, 256)).astype("f") / 16,
+        "down": rng.normal(size=(6, 256, width)).astype("f") / 16,
+    }
+
+    @jax.jit
+    def differentiate(params, x):
+        y, vjp = jax.vjp(lambda p, x: Experts(model).apply({"params": p}, x), params, x)
+        return y, vjp(jnp.ones_like(y))
+
+    with jax.set_mesh(mesh_of(data=jax.device_count())):
+        results = [differentiate(params, x.astype(d)) for d in (jnp.bfloat16, "f")]
+    for ours, theirs in zip(*map(jax.tree.leaves, results), strict=True):
+        error = np.linalg.norm(np.float32(ours) - theirs) / np.linalg.norm(theirs)
+        assert error < 0.03  # bfloat16 has 8 bits
+
+
 @settings(max_examples=25)
 @given(
     st.lists(st.integers(0, 2), min_size=30, max_size=30), st.sampled_from([1, 9, 30])
@@ -107,14 +137,15 @@ def test_each_row_is_in_one_block_of_its_expert(choice, rows):
     np.testing.assert_array_equal(np.asarray(blocks.expert_s)[slots // size], choice)
 
 
-def test_routed_values_and_gradients_equal_those_of_dense_experts():
+@pytest.mark.parametrize("kernel", [None, jax.lax.ragged_dot])
+def test_routed_values_and_gradients_equal_those_of_dense_experts(kernel):
     rng = np.random.default_rng(0)
     matrices = tuple(rng.normal(size=x) for x in [(3, 2, 4), (3, 2, 4), (3, 4, 2)])
     x_md, prob_mk = rng.random((2, 13, 2))
     choice_mk = jnp.array(rng.integers(0, 3, (13, 2)))  # some blocks need padding
 
     def routed(matrices, x_md, prob_mk):
-        return _apply_experts(jax.nn.silu, matrices, x_md, choice_mk, prob_mk)
+        return _apply_experts(jax.nn.silu, kernel, matrices, x_md, choice_mk, prob_mk)
 
     def dense(matrices, x_md, prob_mk):
         gate, up, down = (w[choice_mk] for w in matrices)

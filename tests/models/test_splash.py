@@ -16,7 +16,8 @@ from jaxlab import config
 from jaxlab.commands.overlap import abstract_batch
 from jaxlab.config import MeshShape
 from jaxlab.data import Batch
-from jaxlab.models import kernels, splash
+from jaxlab.models import kernels
+from jaxlab.models.kernels import dispatch, splash
 from jaxlab.parallel.mesh import AXES, make_mesh
 from jaxlab.training.program import build_program
 from tests.support.cases import campaign, campaign_except
@@ -29,16 +30,17 @@ def make_inputs(b, t):
     return q, k, v, dout, segments
 
 
-def value_and_vjp(q, k, v, dout, segments, **options):
-    attend = partial(kernels.attention, plain=True, segments_bt=segments, **options)
+def value_and_vjp(q, k, v, dout, segments, window=None, **options):
+    mask = kernels.Mask(causal=True, window=window, segments_bt=segments)
+    attend = partial(kernels.attention, mask=mask, **options)
     out, vjp = jax.vjp(attend, q, k, v)
     return out, *vjp(dout)
 
 
 def use_interpreter(monkeypatch):
-    monkeypatch.setattr(kernels, "get_target_platform", lambda: "tpu")
-    interpreted = partial(splash.splash_attention, interpret=True)
-    monkeypatch.setattr(splash, "splash_attention", interpreted)
+    monkeypatch.setattr(dispatch, "get_target_platform", lambda: "tpu")
+    interpreted = partial(splash.attend, interpret=True)
+    monkeypatch.setattr(splash, "attend", interpreted)
 
 
 def compare_with_xla(monkeypatch, inputs, options, wrap=lambda f: f):
@@ -123,9 +125,8 @@ def test_other_cases_fall_back_to_xla(case, uses_kernel):
         q, kv = (jax.ShapeDtypeStruct((b, t, h, 64), dtype) for h in (4, k))
         mask = jax.ShapeDtypeStruct((b, t, t), bool) if masked else None
         with jax.sharding.use_abstract_mesh(mesh or tpu_mesh()):
-            return jax.make_jaxpr(partial(kernels.attention, plain=True))(
-                q, kv, kv, mask
-            )
+            mask = kernels.Mask(causal=not masked, allowed_bts=mask)
+            return jax.make_jaxpr(kernels.attention)(q, kv, kv, mask)
 
     assert ("pallas_call" in str(trace(**case))) == uses_kernel
 
@@ -151,7 +152,7 @@ RUNS = {
 @pytest.mark.slow
 @pytest.mark.parametrize("name", campaign_except(RUNS, "manual", "noloco_pipeline"))
 def test_train_steps_lower_for_tpu_without_attention_logits(monkeypatch, name):
-    monkeypatch.setattr(kernels, "get_target_platform", lambda: "tpu")
+    monkeypatch.setattr(dispatch, "get_target_platform", lambda: "tpu")
     data = config.Data(isolate_documents=True)
     run = config.Run(
         batch_size=4, seq_len=2048, data=data, **{"model": MODEL} | RUNS[name]

@@ -18,6 +18,8 @@ CHECKS = {
         "models/test_kernels.py::test_selected_kernel_matches_float32_attention",
         "models/test_gpt.py::test_logits_match_float64_reference",
     ],
+    "experts": ["models/test_moe.py::test_selected_matmul_matches_float32_experts"],
+    "sampling": ["models/test_generate.py::test_cached_logits_match_full_forward_pass"],
     "LoRA": ["core/test_lora.py::test_lora_starts_at_the_base_model"],
     "NoLoCo": [
         "optim/test_noloco.py::test_matches_the_reference_equations[False",

@@ -29,9 +29,6 @@ from jaxlab.models.layers import Linear, RMSNorm, get_param
 from jaxlab.models.rotary import RopeTables, apply_rope, base_frequencies, rope_tables
 from jaxlab.models.vlm.image_processing import Grid
 
-MAX_ATTENTION_LOGITS = 1 << 24
-"""The maximum attention logits per head at a time, which bounds memory."""
-
 
 @dataclass(frozen=True)
 class VisionSizes:
@@ -176,29 +173,10 @@ def _per_image_attention(
             x[start:end].reshape(count, size, *x.shape[1:])
             for x in (q_nhe, k_nhe, v_nhe)
         )
-        out_bthe = _full_attention(*qkv)
+        out_bthe = kernels.attention(*qkv, kernels.Mask())
         parts.append(out_bthe.reshape(count * size, *q_nhe.shape[1:]))
         start = end
     return jnp.concatenate(parts)
-
-
-def _full_attention(q_bthe: Array, k_bthe: Array, v_bthe: Array) -> Array:
-    """Computes unmasked attention, in chunks of queries for large images."""
-    b, t, h, e = q_bthe.shape
-    num_chunks = -(-b * t * t // MAX_ATTENTION_LOGITS)
-    size = -(-t // num_chunks)
-
-    def attend(q_bshe: Array) -> Array:
-        mask = jnp.ones((1, size, t), bool)
-        return kernels.attention(q_bshe, k_bthe, v_bthe, mask)
-
-    if num_chunks == 1:
-        return attend(q_bthe)
-    q_bthe = jnp.pad(q_bthe, ((0, 0), (0, num_chunks * size - t), (0, 0), (0, 0)))
-    q_pbshe = jnp.moveaxis(q_bthe.reshape(b, num_chunks, size, h, e), 1, 0)
-    # Rematerialize, or the backward pass would store the logits of all chunks.
-    out_pbshe = jax.lax.map(jax.checkpoint(attend), q_pbshe)
-    return jnp.moveaxis(out_pbshe, 0, 1).reshape(b, -1, h, e)[:, :t]
 
 
 def window_indices(
@@ -236,9 +214,9 @@ def _window_attention(
     def split(x_nhe: Array) -> Array:
         return x_nhe.at[patch_ws].get(mode="fill", fill_value=0, unique_indices=True)
 
-    mask_wts = jnp.asarray(patch_ws < len(slot_n))[:, None]
-    mask_wts = jnp.broadcast_to(mask_wts, (*patch_ws.shape, patch_ws.shape[1]))
-    out_wshe = kernels.attention(split(q_nhe), split(k_nhe), split(v_nhe), mask_wts)
+    sizes_w = (patch_ws < len(slot_n)).sum(1)  # the padding follows a window's patches
+    mask = kernels.Mask(key_lengths_b=jnp.asarray(sizes_w))
+    out_wshe = kernels.attention(split(q_nhe), split(k_nhe), split(v_nhe), mask)
     out_nhe = out_wshe.reshape(-1, *q_nhe.shape[1:])
     return out_nhe.at[slot_n].get(unique_indices=True)
 

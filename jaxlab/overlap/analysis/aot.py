@@ -103,9 +103,11 @@ def trace_for(mesh: Mesh) -> Iterator[None]:
 
     For commands only: it replaces JAX's checks of cuDNN, for all threads.
     """
-    capability = read_compute_capability(mesh.devices.flat[0])
-    libraries = assume_cudnn(capability) if capability else contextlib.nullcontext()
-    with jax.set_mesh(mesh), libraries:
+    device = mesh.devices.flat[0]
+    with jax.set_mesh(mesh), contextlib.ExitStack() as libraries:
+        if capability := read_compute_capability(device):
+            libraries.enter_context(assume_cudnn(capability))
+            libraries.enter_context(jax.default_device(device))  # tokamax reads it
         yield
 
 

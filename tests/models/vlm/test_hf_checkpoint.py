@@ -200,7 +200,7 @@ def test_chunked_attention_matches_unchunked(monkeypatch):
         return (out_nhe**2).sum(), out_nhe
 
     expected = jax.jit(jax.grad(score, has_aux=True))(qkv)
-    monkeypatch.setattr(vision_encoder, "MAX_ATTENTION_LOGITS", 300)  # 6 chunks
+    monkeypatch.setattr("jaxlab.models.kernels.plain.MAX_LOGITS", 300)  # 6 chunks
     got = jax.jit(jax.grad(lambda x: score(x), has_aux=True))(qkv)
     chex.assert_trees_all_close(got, expected, rtol=1e-7, atol=1e-5)
 

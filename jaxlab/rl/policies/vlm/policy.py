@@ -578,7 +578,7 @@ def score_shared(
     if length > 1:
         state = jax.tree.map(lambda x: jnp.repeat(x, responses, 0), state)
         inputs = jnp.maximum(response_bra[..., :-1], 0).reshape(-1, length - 1)
-        later, _ = _extend(spec, params, state, _swap_cache(state.cache), inputs, 0)
+        later, _ = _extend(spec, params, state, state.cache, inputs, 0)
         later = later.reshape(batch, responses, length - 1, -1)
         logits_brav = jnp.concatenate([logits_brav, later], 2)
     return _score_tokens(spec, instruction, logits_brav, response_bra, temperature)
@@ -679,7 +679,6 @@ class PrefillState(NamedTuple):
     logits_bv: Float[Array, "b v"]
     """Logits of the response's first token; a one-token response needs no more."""
     cache: Any = None
-    """The KV cache, with the batch axis before the layers."""
     length_b: Any = None
     shift_b: Any = None
     """The RoPE position of the response's tokens, minus their index."""
@@ -724,7 +723,6 @@ def prefill(
         rope_b1 = jnp.take_along_axis(inputs["places_bte"][..., 0], last_b1, 1)
     logits_bv = _project(spec, params, x_b1d)[:, 0]
     shift_b = (rope_b1 - last_b1)[:, 0]
-    cache = _swap_cache(cache)
     valid = _read_valid_responses(spec, instruction)
     return PrefillState(logits_bv, cache, prompt_batch.length_b, shift_b, valid)
 
@@ -766,7 +764,7 @@ def decode(
     return jax.lax.while_loop(
         lambda carry: (carry[0] < spec.max_tokens) & ~carry[3].all(),
         step,
-        (1, _swap_cache(state.cache), *first),
+        (1, state.cache, *first),
     )[4]
 
 
@@ -785,11 +783,6 @@ def _extend(
         spec, params, tokens_bt, positions_bt=index_bt, cache=cache, places_bte=rope
     )
     return _mask_logits(spec, logits_btv), cache
-
-
-def _swap_cache(cache: kv_cache.KVCache) -> kv_cache.KVCache:
-    """Swaps the layer and batch axes."""
-    return jax.tree.map(lambda x: x.swapaxes(0, 1), cache)
 
 
 def _run_text_model(

@@ -8,9 +8,11 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-from jaxtyping import Array, Float, Int
+from jaxtyping import Array, Float
 
-from jaxlab.models.sharded_attention import map_over_devices, shards_evenly
+from jaxlab.data.prefixes import PrefixTree
+from jaxlab.models.kernels import per_device
+from jaxlab.models.kernels.masks import Mask
 
 LANES = 128
 """Width of a TPU's vector registers; blocks are a multiple of it."""
@@ -18,46 +20,40 @@ MAX_BLOCK = 512
 """Maximum number of queries, and of keys, in a block; MaxText's default."""
 
 
-def is_supported(q_bthe: Any, k_bske: Any) -> bool:
-    """Returns whether `splash_attention` suits these arrays on the current mesh.
+def is_supported(q_bthe: Any, k_bske: Any, mask: Mask) -> bool:
+    """Returns whether `attend` suits these arguments on the current mesh.
 
     It does not if a sequence is shorter than one block, or if devices would repeat each
-    other's work because the mesh does not shard the batch and the heads evenly.
+    other's work because the mesh does not shard the batch and the heads evenly. It
+    takes only causal masks, and no prefix tree, so the trainer makes none on TPU.
     """
+    is_dense = mask.allowed_bts is not None or isinstance(mask.segments_bt, PrefixTree)
+    if not mask.causal or is_dense or mask.key_lengths_b is not None:
+        return False
     (b, t, _, _) = q_bthe.shape
     (_, s, k, _) = k_bske.shape
     if t != s or t < LANES or q_bthe.dtype not in (jnp.bfloat16, jnp.float32):
         return False
-    if jax.sharding.get_abstract_mesh().empty:
-        return jax.device_count() == 1  # otherwise the arrays may be sharded
-    return shards_evenly(b, k)
+    return per_device.is_one_device() or per_device.shards_evenly(b, k)
 
 
-def splash_attention(
+def attend(
     q_bthe: Float[Array, "b t h e"],
     k_btke: Float[Array, "b t k e"],
     v_btke: Float[Array, "b t k e"],
-    segments_bt: Int[Array, "b t"] | None = None,
+    mask: Mask,
     *,
-    window: int | None = None,
-    softcap: float | None = None,
+    scale: float,
+    softcap: float | None,
     interpret: bool = False,
 ) -> Float[Array, "b t h e"]:
-    """Computes causal self-attention without materializing the attention logits.
-
-    Args:
-        q_bthe: queries, already scaled; head i uses KV head i // (h / k).
-        k_btke: keys.
-        v_btke: values.
-        segments_bt: segment ids; attention does not cross segments.
-        window: sliding window size, the current token included; None: full attention.
-        softcap: soft cap (tanh) of the attention logits.
-        interpret: run the kernel in Pallas's interpreter, on any backend.
-    """
-    attend = partial(_attend, window=window, softcap=softcap, interpret=interpret)
+    """Computes `kernels.attention`; with `interpret`, in Pallas's interpreter."""
+    scaled_bthe = (q_bthe.astype(jnp.float32) * scale).astype(q_bthe.dtype)
+    qkv = (scaled_bthe, k_btke, v_btke)
+    kernel = partial(_attend, window=mask.window, softcap=softcap, interpret=interpret)
     if jax.sharding.get_abstract_mesh().empty:
-        return attend(q_bthe, k_btke, v_btke, segments_bt)
-    return map_over_devices(attend, q_bthe, k_btke, v_btke, segments_bt)
+        return kernel(*qkv, mask.segments_bt)
+    return per_device.map_over_devices(kernel, qkv, mask.segments_bt)
 
 
 def _attend(q_bthe, k_btke, v_btke, segments_bt, *, window, softcap, interpret):

@@ -1,11 +1,9 @@
-"""Maps a fused attention kernel over the devices of the current mesh.
+"""Maps a fused kernel over the devices of the current mesh.
 
 XLA cannot partition a Pallas kernel. It partitions cuDNN's through a Python callback,
 which fails inside another `shard_map` and whose address changes the compilation cache's
 key at every start. So each device calls the kernel on its own examples and heads, under
 a `shard_map` over all mesh axes that are not manual yet.
-
-Shape suffixes: b batch, t sequence, h query heads, k KV heads, e head dimension.
 """
 
 import math
@@ -20,6 +18,14 @@ from jax.sharding import AxisType, PartitionSpec
 
 from jaxlab.models._compat import shard_map_unchecked
 from jaxlab.parallel.mesh import STAGE, get_auto_axes
+
+
+def is_one_device() -> bool:
+    """Returns whether the program being traced has a single device."""
+    mesh = jax.sharding.get_abstract_mesh()
+    if mesh.empty:  # the arrays may still be sharded
+        return jax.device_count() == 1
+    return mesh.size == 1
 
 
 def shards_evenly(batch_size: int, kv_heads: int) -> bool:
@@ -38,56 +44,58 @@ def shards_evenly(batch_size: int, kv_heads: int) -> bool:
 
 
 def map_over_devices(
-    attend: Callable[..., Array],
-    q_bthe: Array,
-    k_btke: Array,
-    v_btke: Array,
-    segments_bt: Any,
+    kernel: Callable[..., Array], operands: tuple[Array, ...], constants: Any
 ) -> Array:
-    """Calls `attend` on each device's shard of the arrays; see `shards_evenly`."""
-    arrays = q_bthe, k_btke, v_btke, segments_bt
+    """Calls `kernel(*operands, constants)` on each device's shard of them.
+
+    The operands and the result have the batch on axis 0, and the heads, or whatever
+    else `tensor` shards, on axis 2. The constants get no gradient, and have the batch
+    on axis 0. See `shards_evenly`.
+    """
+    arrays = operands, constants
     varying = frozenset().union(*map(_varying_axes, jax.tree.leaves(arrays)))
-    return _attend_sharded(attend, varying, *_mark_varying(arrays, varying))
+    return _call_sharded(kernel, varying, *_mark_varying(arrays, varying))
 
 
 @partial(jax.custom_vjp, nondiff_argnums=(0, 1))
-def _attend_sharded(attend, varying, q, k, v, segments):
-    """Runs `attend` on each device's shard of the queries, keys, values and segments.
+def _call_sharded(kernel, varying, operands, constants):
+    """Runs `kernel` on each device's shard of its arguments.
 
     The forward and backward passes each get their own `shard_map`, because JAX cannot
     differentiate a `shard_map` that is nested in another, such as the one over the
     replicas. `varying` is as in `_shard_map`.
     """
+
+    def call(operands, constants):
+        return kernel(*operands, constants)
+
     heads, rows, _ = _specs()
-    return _shard_map(attend, (heads, heads, heads, rows), heads, varying)(
-        q, k, v, segments
-    )
+    return _shard_map(call, (heads, rows), heads, varying)(operands, constants)
 
 
-def _forward(attend, varying, q, k, v, segments):
-    def forward(q, k, v, segments):
-        out, vjp = jax.vjp(lambda *qkv: attend(*qkv, segments), q, k, v)
+def _forward(kernel, varying, operands, constants):
+    def forward(operands, constants):
+        out, vjp = jax.vjp(lambda *x: kernel(*x, constants), *operands)
         return out, jax.tree.map(lambda x: jnp.asarray(x)[None], vjp)
 
     heads, rows, stacked = _specs()
-    return _shard_map(forward, (heads, heads, heads, rows), (heads, stacked), varying)(
-        q, k, v, segments
-    )
+    mapped = _shard_map(forward, (heads, rows), (heads, stacked), varying)
+    return mapped(operands, constants)
 
 
-def _backward(attend, varying, vjp, dout):
+def _backward(kernel, varying, vjp, dout):
     def backward(vjp, dout):
         return jax.tree.map(lambda x: x[0], vjp)(dout)
 
     heads, _, stacked = _specs()
-    return *_shard_map(backward, (stacked, heads), heads, varying)(vjp, dout), None
+    return _shard_map(backward, (stacked, heads), heads, varying)(vjp, dout), None
 
 
-_attend_sharded.defvjp(_forward, _backward)
+_call_sharded.defvjp(_forward, _backward)
 
 
 def _specs() -> tuple[PartitionSpec, PartitionSpec, PartitionSpec]:
-    """Returns the specs of [b, t, h, e], of [b, t], and of one array per device."""
+    """Returns the specs of an operand, of a constant, and of one array per device."""
     batch = get_auto_axes("batch")
     heads = get_auto_axes("kv_heads")
     return (
@@ -103,7 +111,7 @@ def _shard_map(
     """Wraps `function` in a `shard_map` that makes all remaining mesh axes manual.
 
     `varying` names axes of an enclosing `shard_map`, over which the results are marked
-    as varying. The attention kernel does not declare how its outputs vary, so it needs
+    as varying. A Pallas kernel does not declare how its outputs vary, so it needs
     a `shard_map` with `check_vma=False`, even if all axes are manual already.
     """
 

@@ -1,0 +1,196 @@
+"""Attention, by the fastest kernel that the device has for the case.
+
+Shape suffixes: b batch, t queries, s keys, h query heads, k KV heads, e head dimension.
+"""
+
+import dataclasses
+import functools
+from collections.abc import Callable
+from functools import partial
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jaxtyping import Array, Float
+
+from jaxlab._compat import get_target_device
+from jaxlab.data.prefixes import PrefixTree
+from jaxlab.models.kernels import (
+    cudnn,
+    mosaic,
+    per_device,
+    plain,
+    selection,
+    splash,
+    verification,
+)
+from jaxlab.models.kernels.masks import Mask
+from jaxlab.parallel.mesh import get_target_platform
+
+GPU_KERNELS: dict[str, Callable[..., Array]] = {
+    "cudnn_packed": cudnn.attend_packed,
+    "cudnn": cudnn.attend,
+    "mosaic_attention": mosaic.attend,
+}
+"""The kernels by name, from the fastest."""
+KERNEL_PRIMITIVES = (
+    "dot_product_attention_fwd",
+    "pallas_call",
+    "mpmd_map",
+    "call_hi_primitive",
+)
+"""The beginnings of the names of the JAX primitives that call a kernel."""
+SAMPLE_LENGTH = 199
+"""The keys of the case that verifies a kernel: more than a block, and odd."""
+
+
+class _Case(NamedTuple):
+    """All that the choice of a GPU kernel depends on."""
+
+    qkv: tuple[jax.ShapeDtypeStruct, ...]
+    mask: Mask
+    """A mask of shapes."""
+    softcap: float | None
+    is_per_device: bool
+    """Whether each device can call the kernel on a shard of its own."""
+
+
+def attention(
+    q_bthe: Float[Array, "b t h e"],
+    k_bske: Float[Array, "b s k e"],
+    v_bske: Float[Array, "b s k e"],
+    mask: Mask,
+    *,
+    scale: float | None = None,
+    softcap: float | None = None,
+) -> Float[Array, "b t h e"]:
+    """Computes grouped-query scaled dot-product attention, with a float32 softmax.
+
+    Args:
+        q_bthe: queries; head i uses KV head i // (h / k).
+        k_bske: keys.
+        v_bske: values.
+        mask: the keys that each query attends to.
+        scale: multiplier of the attention logits; None: 1 / sqrt(e).
+        softcap: soft cap (tanh) of the attention logits.
+
+    Raises:
+        UserError: the GPU's kernel gives wrong results; see `verification`.
+    """
+    scale = scale or q_bthe.shape[-1] ** -0.5
+    qkv = (q_bthe, k_bske, v_bske)
+    platform = get_target_platform()
+    if platform == "gpu":
+        return _attend_on_gpu(qkv, mask, scale, softcap)
+    if platform == "tpu" and splash.is_supported(q_bthe, k_bske, mask):
+        return splash.attend(*qkv, mask, scale=scale, softcap=softcap)
+    return plain.attend(*qkv, mask, scale=scale, softcap=softcap)
+
+
+def is_kernel_result(primitive: Any, *_: Any, **__: Any) -> bool:
+    """A remat policy that saves the results of fused kernels."""
+    return primitive.name.startswith(KERNEL_PRIMITIVES)
+
+
+def _attend_on_gpu(
+    qkv: tuple[Array, ...], mask: Mask, scale: float, softcap: float | None
+) -> Array:
+    b = len(qkv[0])
+    is_per_device = per_device.shards_evenly(b, qkv[1].shape[2])
+    shapes = selection.to_shapes((qkv, mask))
+    case = _Case(*shapes, softcap, is_per_device or per_device.is_one_device())
+    name = _choose_kernel(get_target_device(), case, selection.read_disabled())
+    attend = partial(GPU_KERNELS.get(name, plain.attend), scale=scale, softcap=softcap)
+    mesh = jax.sharding.get_abstract_mesh()
+    # Unlike a Pallas kernel, cuDNN's declares how its results vary over manual axes.
+    is_local = mesh.size == 1 or (
+        mesh.are_all_axes_manual and name != "mosaic_attention"
+    )
+    if name == "plain" or is_local or not is_per_device:
+        return attend(*qkv, mask)
+    mask = jax.tree.map(lambda x: jnp.broadcast_to(x, (b, *x.shape[1:])), mask)
+    return per_device.map_over_devices(attend, qkv, mask)
+
+
+@functools.cache
+def _choose_kernel(device: Any, case: _Case, disabled: frozenset[str]) -> str:
+    """Returns the first of `GPU_KERNELS` that takes a case, verified, or "plain".
+
+    `disabled` only keys the cache.
+    """
+    obstacles = {}
+    for name in _list_candidates(case):
+        kernel = partial(GPU_KERNELS[name], scale=1.0, softcap=case.softcap)
+        obstacles[name] = _find_mesh_obstacle(name, case) or selection.find_obstacle(
+            name, device, kernel, case.qkv, case.mask
+        )
+        if obstacles[name] is None:
+            if selection.is_present(device):
+                _verify(name, case)
+            return name
+    causes = "; ".join(f"{name}: {cause}" for name, cause in obstacles.items())
+    selection.warn_once(
+        f"attention has no fused kernel, so it is slower and stores logits ({causes})"
+    )
+    return "plain"
+
+
+def _list_candidates(case: _Case) -> list[str]:
+    segments = case.mask.segments_bt
+    if case.softcap is not None:
+        return ["mosaic_attention"]
+    if segments is None or isinstance(segments, PrefixTree):
+        return ["cudnn", "mosaic_attention"]
+    return list(GPU_KERNELS)
+
+
+def _find_mesh_obstacle(name: str, case: _Case) -> str | None:
+    """Returns why a kernel cannot run on the current mesh, or None."""
+    # JAX partitions cuDNN's call by itself, but not if only some axes are manual.
+    is_automatic = not jax.sharding.get_abstract_mesh().manual_axes
+    if case.is_per_device or (name == "cudnn" and is_automatic):
+        return None
+    return "no mesh divides the batch and the KV heads evenly among the devices"
+
+
+def _verify(name: str, case: _Case) -> None:
+    """Verifies a kernel on a small case with the same head size and kind of mask."""
+    _, t, h, e = case.qkv[0].shape
+    group = h // case.qkv[1].shape[2]
+    queries = 1 if t == 1 else SAMPLE_LENGTH
+    keys = queries if case.mask.causal else SAMPLE_LENGTH
+    if keys == 1:  # a single weight has no gradient to compare
+        queries = keys = SAMPLE_LENGTH
+    mask = _draw_mask(case.mask, queries, keys)
+    softcap = None if case.softcap is None else 2.0  # low enough to matter
+    options = {"scale": 1.5 * e**-0.5, "softcap": softcap}
+    shapes = (2, queries, 2 * group, e), (2, keys, 2, e), (2, keys, 2, e)
+    comparison = verification.Comparison(
+        partial(GPU_KERNELS[name], **options),
+        partial(plain.attend, **options),
+        verification.draw_normal(case.qkv[0].dtype, *shapes),
+        mask,
+    )
+    conditions = [key for key, value in vars(mask).items() if value is not None]
+    variant = (
+        f"queries {shapes[0]}, causal {mask.causal}, cap {softcap}, "
+        f"mask {' '.join(conditions[1:]) or 'none'}"
+    )
+    verification.verify(name, variant, comparison)
+
+
+def _draw_mask(like: Mask, queries: int, keys: int) -> Mask:
+    """Returns a mask for two sequences, with the same conditions as another."""
+    rng = np.random.default_rng(0)
+    fields: dict[str, Any] = {}
+    if like.window is not None:
+        fields["window"] = 20
+    if like.segments_bt is not None:
+        fields["segments_bt"] = np.cumsum(rng.random((2, keys)) < 0.03, 1, np.int32)
+    if like.key_lengths_b is not None:
+        fields["key_lengths_b"] = np.array([keys, keys // 3], np.int32)
+    if like.allowed_bts is not None:
+        is_own_ts = np.eye(queries, keys, dtype=bool)
+        fields["allowed_bts"] = is_own_ts | (rng.random((2, queries, keys)) < 0.5)
+    return dataclasses.replace(like, **fields)
