@@ -144,7 +144,8 @@ class Data:
     """resume on another corpus than the run has trained on so far, or another split"""
     share_prefixes: bool = field(default=True, kw_only=True)
     """compute a beginning that packed rows have in common, such as a system prompt,
-    once for each sequence; it applies to the built-in model, and not on TPU"""
+    once for each sequence; it applies to the built-in model, and not on TPU, or on a
+    GPU that has less work without it"""
     order_version: Literal[1, 2] = field(default=2, kw_only=True)
     """1: neighbors in the file share a sequence, and the JSON records of one line share
     a split; set when runs of jaxlab 0.7 and earlier resume"""

@@ -18,11 +18,12 @@ from jaxlab.data.chat import Template, list_stop_ids
 from jaxlab.data.tokenizer import bos_ids, split_prompt, stream_decoder
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.models import gpt, hf
+from jaxlab.models.generate import choose_param_dtype
 from jaxlab.models.hf.base_model import fit_vocab, read_base
-from jaxlab.models.hf.config import find_config
-from jaxlab.models.kernels import on_cpu
+from jaxlab.models.hf.config import find_config, read_json_object
 from jaxlab.parallel.mesh import make_mesh
 from jaxlab.storage import AnyPath
+from jaxlab.system.device_specs import choose_dtype
 
 if TYPE_CHECKING:
     from jaxlab.training import trained  # slow to import; only run folders need it
@@ -56,7 +57,30 @@ def _load_sharded(folder: str | AnyPath, model: config.GPT) -> tuple[config.GPT,
         shapes = models.param_shapes(model)
         names = gpt.param_axis_names(model)
         shardings = weight_shardings(shapes, names, mesh)
-    return hf.load_params(folder, model, shardings)
+    dtype_fn = partial(choose_param_dtype, matrix_dtype=model.dtype)
+    return hf.load_params(folder, model, shardings, dtype_fn=dtype_fn)
+
+
+def _choose_checkpoint_dtype(folder: str | AnyPath) -> str:
+    """Returns bfloat16 if transformers would use it, and it is the device's fastest."""
+    values = read_json_object(find_config(folder))
+    if values.get("dtype", values.get("torch_dtype")) == "bfloat16":
+        return choose_dtype(jax.devices()[0])
+    return "float32"
+
+
+def _narrow_params(params: Any, dtype: str) -> Any:
+    """Casts a GPT's parameters as sampling would at each step, and frees the others."""
+
+    def narrow(path: Any, x: jax.Array) -> jax.Array:
+        target = choose_param_dtype(path, dtype)
+        if x.dtype == target:
+            return x
+        narrowed = x.astype(target)
+        x.delete()
+        return narrowed
+
+    return jax.tree.map_with_path(narrow, params)
 
 
 def reject_run_options(checkpoint: str | AnyPath, base: object, step: object) -> None:
@@ -97,6 +121,7 @@ def load_generator(
     if hf.is_checkpoint(folder):
         reject_run_options(folder, base, step)
         model = hf.load_config(folder)
+        model = dataclasses.replace(model, dtype=_choose_checkpoint_dtype(folder))
         # Download in this thread, where Ctrl-C interrupts it.
         hub.resolve(folder, files=hub.TOKENIZER + hub.WEIGHTS)
         models.param_shapes(model)  # cached; both loading and compilation need them
@@ -114,7 +139,7 @@ def load_generator(
         def generate_fn(prompts, *, key, eos, **options):
             if jax.device_count() == 1:  # it compiles for unsharded parameters
                 options["programs"] = models.compile_generation(
-                    model, prompts, **options
+                    model, prompts, matrix_dtype=model.dtype, **options
                 )
             options |= {"key": key, "eos": eos}
             return models.generate_tokens(
@@ -126,6 +151,8 @@ def load_generator(
         run, model, params, tokenizer, _ = trained.load_trained(
             folder, code, base, sharded=True, step=step
         )
+        if isinstance(model, config.GPT):
+            params = _narrow_params(params, model.dtype)
         inherited = read_base(folder, run.init.path, run.out, base).stop_ids
         stop_ids = list_stop_ids(tokenizer, inherited)
         size = tokenizer.vocab_size
@@ -159,9 +186,7 @@ def load_vlm_generator(
     settings = vlm.load_image_config(folder)
     settings = dataclasses.replace(settings, split=settings.split and tiles)
     images = vlm.preprocess_images(pixels, settings)
-    # These models are trained in bfloat16, but float32 is faster on a CPU.
-    dtype = "float32" if on_cpu() else "bfloat16"
-    model, params = vlm.load_params(folder, dtype)
+    model, params = vlm.load_params(folder, choose_dtype(jax.devices()[0]))
 
     def add_tiles(prompt: Sequence[int]) -> list[int]:
         """Replaces the chat template's token for each image by those of its tiles."""
@@ -295,7 +320,9 @@ def stream_text(
     Examples:
         >>> import jax
         >>> from jaxlab import config, data, inference, models
-        >>> from jaxlab.models import hf
+        >>> from jaxlab.models.generate import choose_param_dtype
+    from jaxlab.system.device_specs import choose_dtype
+    from jaxlab.models import hf
         >>> sizes = config.GPT(layers=1, width=16, heads=2).resolved(vocab=257)
         >>> params = models.init_params(sizes, jax.random.key(0))
         >>> hf.save("model", sizes, params, data.byte_tokenizer())

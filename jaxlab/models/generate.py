@@ -29,15 +29,17 @@ from jaxlab.errors import ConfigError
 from jaxlab.models import gpt
 from jaxlab.models.gpt_sizes import GPTSizes
 from jaxlab.models.kernels import on_cpu
-from jaxlab.models.kv_cache import KVCache, empty_cache
+from jaxlab.models.kv_cache import Caches, KVCache, empty_sampling_cache
 from jaxlab.parallel.mesh import RULES, constrain
 
 PREFILL_CHUNK = 512
 """The maximum number of prompt tokens per prefill call, which bounds memory."""
 
 
-def _shard_cache(cache: KVCache) -> KVCache:
-    return jax.tree.map(lambda x: constrain(x, "batch", None, "kv_heads", None), cache)
+def _shard_cache(cache: Caches) -> Caches:
+    layers = (None,) if isinstance(cache, KVCache) else ()
+    names = (*layers, "batch", None, "kv_heads", None)
+    return jax.tree.map(lambda x: constrain(x, *names), cache)
 
 
 def _forward(model, params, cache, tokens_bt, positions_bt, **inputs):
@@ -47,8 +49,8 @@ def _forward(model, params, cache, tokens_bt, positions_bt, **inputs):
 
 
 @partial(jax.jit, static_argnames=("model", "rows", "slots"))
-def _new_cache(model: GPTSizes, rows: int, slots: int) -> KVCache:
-    return _shard_cache(empty_cache(model, rows, slots))
+def _new_cache(model: GPTSizes, rows: int, slots: int) -> Caches:
+    return _shard_cache(empty_sampling_cache(model, rows, slots))
 
 
 class LazyJit:
@@ -80,11 +82,11 @@ class LazyJit:
 def prefill(
     model: GPTSizes,
     params: optax.Params,
-    cache: KVCache,
+    cache: Caches,
     tokens_bt: Int[Array, "b t"],
     start: Int[Array, ""],
     **inputs: Array,
-) -> KVCache:
+) -> Caches:
     """Writes the tokens at positions start, start + 1, ... to the donated cache.
 
     `inputs` are further arguments of `gpt.GPT`, such as image embeddings.
@@ -102,7 +104,7 @@ def prefill(
 def decode(
     model: GPTSizes,
     params: optax.Params,
-    cache: KVCache,
+    cache: Caches,
     token_b: Int[Array, " b"],
     position_b: Int[Array, " b"],
     key: chex.PRNGKey,
@@ -112,7 +114,7 @@ def decode(
     top_p: float = 1.0,
     vocab: int | None = None,
     shift_b: Int[Array, " b"] | None = None,
-) -> tuple[Int[Array, " b"], Int[Array, " b"], KVCache]:
+) -> tuple[Int[Array, " b"], Int[Array, " b"], Caches]:
     """Runs one decode step: feeds each sequence its token and samples the next.
 
     Returns the sampled tokens (replicated), their positions and the updated cache,
@@ -184,22 +186,33 @@ def compile_generation(
     top_k: int = 0,
     top_p: float = 1.0,
     vocab: int | None = None,
+    matrix_dtype: str = "float32",
 ) -> Programs:
     """Compiles generation ahead of time, for example while the parameters are loading.
 
-    The arguments must match those later passed to `generate_tokens`.
+    The arguments must match those later passed to `generate_tokens`, whose parameters
+    must have the dtypes of `choose_param_dtype` for `matrix_dtype`.
     """
     _check_arguments(model, prompts, tokens, temperature, top_k, top_p)
     shape = len(prompts), choose_shapes(prompts, tokens)
-    return _compile(_without_remat(model), *shape, temperature, top_k, top_p, vocab)
+    sampling = temperature, top_k, top_p, vocab
+    return _compile(_without_remat(model), matrix_dtype, *shape, *sampling)
+
+
+def choose_param_dtype(path: Sequence[Any], matrix_dtype: str) -> str:
+    """Returns the dtype in which sampling reads a parameter: norms stay in float32."""
+    return "float32" if getattr(path[-1], "key", None) == "scale" else matrix_dtype
 
 
 @functools.cache
-def _compile(model, rows, size, temperature, top_k, top_p, vocab) -> Programs:
+def _compile(model, dtype, rows, size, temperature, top_k, top_p, vocab) -> Programs:
     int32 = partial(jax.ShapeDtypeStruct, dtype=jnp.int32)
-    params = gpt.param_shapes(model)
+    params = jax.tree.map_with_path(
+        lambda path, x: jax.ShapeDtypeStruct(x.shape, choose_param_dtype(path, dtype)),
+        gpt.param_shapes(model),
+    )
     per_sequence = int32((rows,))
-    cache = jax.eval_shape(lambda: empty_cache(model, rows, size.slots))
+    cache = jax.eval_shape(lambda: empty_sampling_cache(model, rows, size.slots))
     key = jax.eval_shape(lambda: jax.random.key(0))
     sampling = dict(temperature=temperature, top_k=top_k, top_p=top_p, vocab=vocab)
     shared = model, params, cache

@@ -94,7 +94,7 @@ class Attention(nn.Module):
             qkv = (q_bthe, k_btke, v_btke)
             if cache is not None:
                 return kv_cache.cached_attention(
-                    *qkv, cache, positions_bt, window=window, **options
+                    *qkv, cache, layer, positions_bt, window=window, **options
                 )
             mask = kernels.Mask(causal=True, window=window, segments_bt=segments_bt)
             if mask_bts is not None:
@@ -233,7 +233,7 @@ class GPT(nn.Module):
         *,
         segments_bt: Int[Array, "b t"] | PrefixTree | None = None,
         positions_bt: Int[Array, "b t"] | None = None,
-        cache: kv_cache.KVCache | None = None,
+        cache: kv_cache.Caches | None = None,
         features: bool = False,
         embeddings_btd: Float[Array, "b t d"] | None = None,
         places_bte: Int[Array, "#b t #half"] | None = None,
@@ -284,13 +284,10 @@ class GPT(nn.Module):
         rope = rope_tables_by_kind(c, rope_positions)
         positions_bt = jnp.broadcast_to(positions_bt, (b, t))
 
-        if cache is None or self.is_initializing():
-            shared = mask_bts, positions_bt, segments_bt
-            x_btd = self._apply_blocks(added_nbtd, x_btd, rope, *shared)
-        else:
-            x_btd, cache = self._apply_cached_blocks(
-                added_nbtd, x_btd, rope, positions_bt, cache
-            )
+        is_stacked = cache is None or isinstance(cache, kv_cache.KVCache)
+        apply_blocks = self._apply_blocks if is_stacked else self._apply_cached_blocks
+        shared = mask_bts, positions_bt, segments_bt
+        x_btd, cache = apply_blocks(added_nbtd, x_btd, cache, rope, *shared)
         x_btd = RMSNorm(c.norm_eps, name="norm")(x_btd)
         if features:
             return x_btd if cache is None else (x_btd, cache)
@@ -307,16 +304,16 @@ class GPT(nn.Module):
         logits_btv = compute_logits(c, x_btd, kernel_dv, by_hand, few_rows=few_rows)
         return logits_btv if cache is None else (logits_btv, cache)
 
-    def _apply_blocks(self, added_nbtd, x_btd, rope, *shared):
+    def _apply_blocks(self, added_nbtd, x_btd, cache, rope, *shared):
         c = self.model
         block = _block_class(c)
         kinds = c.kinds()
         if c.scan:
             rope_at = _rope_by_layer(rope, kinds)
 
-            def apply_layer(block, x_btd, layer):
-                x_btd, _ = block(x_btd, None, rope_at(layer), *shared, layer)
-                return _add_deepstack(added_nbtd, layer, x_btd), None
+            def apply_layer(block, carry, layer):
+                x_btd, cache = block(*carry, rope_at(layer), *shared, layer)
+                return (_add_deepstack(added_nbtd, layer, x_btd), cache), None
 
             layers = nn.scan(
                 apply_layer,
@@ -326,30 +323,29 @@ class GPT(nn.Module):
                 metadata_params={nn.PARTITION_NAME: None},
             )
             block = block(c, self.by_hand, name="layers")
-            return layers(block, x_btd, jnp.arange(c.layers))[0]
+            return layers(block, (x_btd, cache), jnp.arange(c.layers))[0]
         for i, kind in enumerate(kinds):
             module: Any = block(c, self.by_hand, kind=kind, name=f"layer_{i}")
-            x_btd, _ = module(x_btd, None, rope[kind], *shared, i)
+            x_btd, cache = module(x_btd, cache, rope[kind], *shared, i)
             x_btd = _add_deepstack(added_nbtd, i, x_btd)
-        return x_btd
+        return x_btd, cache
 
-    def _apply_cached_blocks(self, added_nbtd, x_btd, rope, positions_bt, cache):
-        """Unrolls the layers even under `scan`, since each has a cache of its own."""
+    def _apply_cached_blocks(self, added_nbtd, x_btd, caches, rope, *shared):
+        """Applies each layer with a cache of its own, so it unrolls a `scan` too."""
         c = self.model
         params = nn.unbox(self.variables["params"])
         updated = []
-        for i, kind in enumerate(c.kinds()):
-            variables = {"params": get_layer_params(params, i)}
-            layer_cache = cache.k_lbske[i], cache.v_lbske[i]
-            x_btd, layer_cache = _apply_cached_block(
-                c, kind, variables, x_btd, layer_cache, rope[kind], None, positions_bt
+        for i, (kind, cache) in enumerate(zip(c.kinds(), caches, strict=True)):
+            variables = {"params": _get_layer_params(params, i)}
+            x_btd, cache = _apply_cached_block(
+                c, kind, variables, x_btd, cache, rope[kind], *shared
             )
             x_btd = _add_deepstack(added_nbtd, i, x_btd)
-            updated.append(layer_cache)
-        return x_btd, kv_cache.KVCache(*zip(*updated, strict=True))
+            updated.append(cache)
+        return x_btd, tuple(updated)
 
 
-def get_layer_params(params: Mapping[str, Any], layer: int) -> Any:
+def _get_layer_params(params: Mapping[str, Any], layer: int) -> Any:
     """Returns one block's parameters, whether or not the layers are stacked."""
     if "layers" in params:
         return jax.tree.map(lambda x: x[layer], params["layers"])

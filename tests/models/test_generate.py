@@ -19,7 +19,7 @@ from jaxlab.core import sampling
 from jaxlab.data.tokenizer import byte_tokenizer
 from jaxlab.errors import ConfigError
 from jaxlab.models import generate, gpt, hf, kv_cache
-from jaxlab.models.kv_cache import empty_cache
+from jaxlab.models.kv_cache import empty_cache, empty_sampling_cache
 from jaxlab.parallel.mesh import make_mesh, partition_spec
 from tests.models.support.gpt import MODELS, SMALL, forward, make_model, tokens
 from tests.support.cases import slow_after
@@ -170,8 +170,8 @@ def test_cached_logits_match_full_forward_pass(name, dtype):
             {"params": params}, token_bt, positions_bt=positions_bt, cache=cache
         )
 
-    cache = kv_cache.empty_cache(model, 2, 12)
-    assert cache.k_lbske[0].dtype == dtype
+    cache = empty_sampling_cache(model, 2, 12)
+    assert jax.tree.leaves(cache)[0].dtype == dtype
     for t in range(9):
         position = np.full((2, 1), t, np.int32)
         logits, cache = step(cache, x[:, t : t + 1], position)
@@ -181,6 +181,26 @@ def test_cached_logits_match_full_forward_pass(name, dtype):
             rtol=1e-4,
             atol=2e-5 if dtype == "float32" else 0.1,
         )
+
+
+@pytest.mark.parametrize("rows", slow_after(0, [3, 1]))
+def test_both_cache_layouts_agree(rows):
+    model, params = make_model(SMALL)
+    x, zero = tokens(rows, 5), np.int32(0)
+    caches = (
+        kv_cache.empty_cache(model, rows, 128),
+        empty_sampling_cache(model, rows, 128),
+    )
+    sampled = []
+    for cache in caches:
+        cache = generate.prefill(model, params, cache, x, zero)
+        position = np.full(rows, 5, np.int32)
+        sampled.append(generate.decode(model, params, cache, x[:, 0], position, KEY))
+    np.testing.assert_array_equal(sampled[0][0], sampled[1][0])
+    layers = [cache for *_, cache in sampled]
+    for layer, own in enumerate(layers[1]):
+        for got, expected in zip(own, layers[0], strict=True):
+            np.testing.assert_allclose(got, expected[layer], atol=1e-5)
 
 
 @pytest.mark.slow
@@ -369,12 +389,7 @@ def test_sharded_params_generate_the_same_tokens(capfd):
             model, params, cache, zeros_b, zeros_b, KEY, **SAMPLING, vocab=None
         )
     assert token_b.is_fully_replicated
-    assert cache.k_lbske[0].sharding.shard_shape(cache.k_lbske[0].shape) == (
-        1,
-        32,
-        1,
-        4,
-    )
+    assert cache.k_lbske.sharding.shard_shape(cache.k_lbske.shape) == (1, 1, 32, 1, 4)
     # The partitioner warns about involuntary full rematerialization.
     assert "Involuntary" not in capfd.readouterr().err
 

@@ -193,19 +193,18 @@ def test_scan_with_mixed_attention_kinds_matches_unrolled():
     chex.assert_trees_all_close(got, (value, stack(gradient)), rtol=1e-4, atol=1e-6)
     # The same with a KV cache.
     expected = forward(model)({"params": params}, x)
-    cache, positions = (
-        kv_cache.empty_cache(scanned, 2, 12),
-        np.tile(np.arange(9), (2, 1)),
-    )
-    for start in range(0, 9, 3):
-        chunk = slice(start, start + 3)
-        got, cache = forward(scanned)(
-            {"params": stack(params)},
-            x[:, chunk],
-            positions_bt=positions[:, chunk],
-            cache=cache,
-        )
-        np.testing.assert_allclose(got, expected[:, chunk], rtol=1e-4, atol=1e-5)
+    positions = np.tile(np.arange(9), (2, 1))
+    stacked = kv_cache.empty_cache(scanned, 2, 12)
+    for cache in stacked, kv_cache.empty_sampling_cache(model, 2, 12):
+        for start in range(0, 9, 3):
+            chunk = slice(start, start + 3)
+            got, cache = forward(scanned)(
+                {"params": stack(params)},
+                x[:, chunk],
+                positions_bt=positions[:, chunk],
+                cache=cache,
+            )
+            np.testing.assert_allclose(got, expected[:, chunk], rtol=1e-4, atol=1e-5)
 
 
 @pytest.mark.slow

@@ -5,7 +5,7 @@ with the plain formula before its first use.
 """
 
 from jaxlab.models.kernels.cpu_matmul import matmul, on_cpu
-from jaxlab.models.kernels.dispatch import attention, is_kernel_result
+from jaxlab.models.kernels.dispatch import attention, is_kernel_result, skips_documents
 from jaxlab.models.kernels.masks import MASKED, Mask, causal_mask
 
 __all__ = [
@@ -16,4 +16,5 @@ __all__ = [
     "is_kernel_result",
     "matmul",
     "on_cpu",
+    "skips_documents",
 ]

@@ -27,6 +27,7 @@ from jaxlab.models.kernels import (
 )
 from jaxlab.models.kernels.masks import Mask
 from jaxlab.parallel.mesh import get_target_platform
+from jaxlab.system.device_specs import read_compute_capability
 
 GPU_KERNELS: dict[str, Callable[..., Array]] = {
     "cudnn_packed": cudnn.attend_packed,
@@ -91,6 +92,13 @@ def attention(
 def is_kernel_result(primitive: Any, *_: Any, **__: Any) -> bool:
     """A remat policy that saves the results of fused kernels."""
     return primitive.name.startswith(KERNEL_PRIMITIVES)
+
+
+def skips_documents(device: Any, softcap: float | None) -> bool:
+    """Returns whether a device's bfloat16 attention skips other segments' keys."""
+    is_hopper = (read_compute_capability(device) or (0, 0)) >= (9, 0)
+    is_enabled = "cudnn_packed" not in selection.read_disabled()
+    return is_hopper and is_enabled and softcap is None
 
 
 def _attend_on_gpu(

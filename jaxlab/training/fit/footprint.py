@@ -18,6 +18,7 @@ Compile = Callable[[Any, tuple[Any, ...]], jax.stages.Compiled]
 """Compiles a jitted function for abstract arguments."""
 ATTENTION_KERNELS = {
     "__cudnn$fmha": "cuDNN flash attention",
+    "mosaic_gpu": "Mosaic GPU kernels",
     "splash_mha": "splash attention",
 }
 """The fused kernels, by the name of their calls in a program."""

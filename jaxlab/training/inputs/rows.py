@@ -1,14 +1,18 @@
 """Adapts a run to the rows of its corpus: shared prefixes, and preference pairs."""
 
 import dataclasses
+from functools import partial
+from typing import Any
 
 import jax
+import numpy as np
 
 from jaxlab import config, data
 from jaxlab.core.model import Model, build_model, document_end, takes_segments
 from jaxlab.data import prefixes
 from jaxlab.data.report import UNUSED_PAIR
 from jaxlab.errors import ConfigError
+from jaxlab.models import gpt, kernels
 from jaxlab.optimizers import get_inner, replace_inner
 from jaxlab.system.auto import is_auto
 from jaxlab.training import resume
@@ -82,6 +86,48 @@ def adapt_to_rows(run: config.Run, tokens: data.Tokens, resumes: bool) -> config
         return run
     inner = dataclasses.replace(inner, lr=round(inner.lr / DPO_LR_DIVISOR, 15))
     return dataclasses.replace(run, optimizer=replace_inner(run.optimizer, inner))
+
+
+def choose_sharing(run: config.Run, tokens: data.Tokens, device: Any) -> config.Run:
+    """Keeps a new run from sharing prefixes if its GPU has less work without them.
+
+    Sharing saves tokens, but needs a dense mask. Without one, the kernel skips the
+    other rows of a sequence.
+    """
+    # Islands on other devices must have the same data settings.
+    if run.island or not shares_prefixes(run, tokens):
+        return run
+    assert isinstance(run.model, config.GPT)
+    model = run.model.resolved(tokens.tokenizer.vocab_size)
+    is_float32 = model.dtype == "float32" and not is_auto(model, "dtype")
+    if is_float32 or not kernels.skips_documents(device, model.scales.attention_cap):
+        return run
+    work = partial(_count_epoch_flops, run, model, tokens)
+    if work(share=True) <= work(share=False):
+        return run
+    options = dataclasses.replace(run.data, share_prefixes=False)
+    return dataclasses.replace(run, data=options)
+
+
+def _count_epoch_flops(
+    run: config.Run, model: config.GPT, tokens: data.Tokens, *, share: bool
+) -> float:
+    """Counts the FLOPs of an epoch of the main corpus, with causal attention."""
+    flags = tokens.flags("train")
+    assert flags is not None
+    length = run.seq_len
+    examples, packed = prefixes.pack_examples(
+        tokens.train, flags, length, run.data.overlong, share
+    )
+    positions = packed.sequences * length
+    matmuls = gpt.train_flops_per_token(model, 0)
+    attention_per_key = gpt.train_flops_per_token(model, 1) - matmuls
+    if run.lora.rank:  # a frozen matrix has no gradient, which is one matmul in three
+        matmuls *= 2 / 3
+    logits = positions * length / 2
+    if not share:
+        logits = np.square(examples.sizes_nr.astype(float)).sum() / 2
+    return positions * matmuls + logits * attention_per_key
 
 
 def fit_batch_size(run: config.Run, tokens: data.Tokens) -> config.Run:

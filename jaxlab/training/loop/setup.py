@@ -291,7 +291,10 @@ def _load_inputs(
     before_bpe = partial(compiler.guess_program, run)
     tokens = load_tokens(run.data, run.data.corpus, before_bpe)
     run = rows.adapt_to_rows(run, tokens, resumes=before is not None)
-    run = rows.fit_batch_size(resolve_seq_len(run, tokens), tokens)
+    run = resolve_seq_len(run, tokens)
+    if before is None:
+        run = rows.choose_sharing(run, tokens, jax.devices()[0])
+    run = rows.fit_batch_size(run, tokens)
     run = choose_trainable_tokens(run, tokens, resumes=before is not None)
     base_hash = saved_run.fingerprint_init(run.init)
     hashes = {

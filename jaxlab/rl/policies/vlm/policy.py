@@ -578,7 +578,7 @@ def score_shared(
     if length > 1:
         state = jax.tree.map(lambda x: jnp.repeat(x, responses, 0), state)
         inputs = jnp.maximum(response_bra[..., :-1], 0).reshape(-1, length - 1)
-        later, _ = _extend(spec, params, state, state.cache, inputs, 0)
+        later, _ = _extend(spec, params, state, _swap_cache(state.cache), inputs, 0)
         later = later.reshape(batch, responses, length - 1, -1)
         logits_brav = jnp.concatenate([logits_brav, later], 2)
     return _score_tokens(spec, instruction, logits_brav, response_bra, temperature)
@@ -679,6 +679,7 @@ class PrefillState(NamedTuple):
     logits_bv: Float[Array, "b v"]
     """Logits of the response's first token; a one-token response needs no more."""
     cache: Any = None
+    """The KV cache, with the batch axis before the layers."""
     length_b: Any = None
     shift_b: Any = None
     """The RoPE position of the response's tokens, minus their index."""
@@ -713,7 +714,7 @@ def prefill(
         last_btd = jnp.where((index_bt == last_b1)[..., None], x_btd, 0)
         return carry[0] + last_btd.sum(1, keepdims=True), cache
 
-    cache = kv_cache.empty_cache(text, batch, chunks * size + spec.max_tokens)
+    cache = kv_cache.empty_sampling_cache(text, batch, chunks * size + spec.max_tokens)
     carry = jnp.zeros((batch, 1, text.width), text.dtype), cache
     x_b1d, cache = (
         jax.lax.fori_loop(0, chunks, step, carry) if chunks > 1 else step(0, carry)
@@ -723,6 +724,7 @@ def prefill(
         rope_b1 = jnp.take_along_axis(inputs["places_bte"][..., 0], last_b1, 1)
     logits_bv = _project(spec, params, x_b1d)[:, 0]
     shift_b = (rope_b1 - last_b1)[:, 0]
+    cache = _swap_cache(cache)
     valid = _read_valid_responses(spec, instruction)
     return PrefillState(logits_bv, cache, prompt_batch.length_b, shift_b, valid)
 
@@ -764,7 +766,7 @@ def decode(
     return jax.lax.while_loop(
         lambda carry: (carry[0] < spec.max_tokens) & ~carry[3].all(),
         step,
-        (1, state.cache, *first),
+        (1, _swap_cache(state.cache), *first),
     )[4]
 
 
@@ -772,10 +774,10 @@ def _extend(
     spec: VLMSpec,
     params: Mapping[str, Any],
     state: PrefillState,
-    cache: kv_cache.KVCache,
+    cache: kv_cache.Caches,
     tokens_bt: Array,
     start: ArrayLike,
-) -> tuple[Array, kv_cache.KVCache]:
+) -> tuple[Array, kv_cache.Caches]:
     """Feeds a response's tokens from index `start`; returns their logits and cache."""
     index_bt = state.length_b[:, None] + start + jnp.arange(tokens_bt.shape[1])[None]
     rope = (index_bt + state.shift_b[:, None])[..., None]
@@ -783,6 +785,13 @@ def _extend(
         spec, params, tokens_bt, positions_bt=index_bt, cache=cache, places_bte=rope
     )
     return _mask_logits(spec, logits_btv), cache
+
+
+def _swap_cache(cache: kv_cache.Caches) -> kv_cache.Caches:
+    """Swaps the layer and batch axes of a stacked cache."""
+    if not isinstance(cache, kv_cache.KVCache):
+        return cache
+    return jax.tree.map(lambda x: x.swapaxes(0, 1), cache)
 
 
 def _run_text_model(
