@@ -21,6 +21,7 @@ from jaxlab import _compat, checkpoint, health
 from jaxlab.errors import UserError
 from jaxlab.health import _compat as health_compat
 from jaxlab.health.monitor_runtime import _compat as monitor_compat
+from jaxlab.models.kernels import Mask, cudnn
 from jaxlab.overlap import OverlapSkipped, Policy, explain, overlap, tune
 from jaxlab.overlap import _compat as overlap_compat
 from jaxlab.parallel import _compat as parallel_compat
@@ -307,6 +308,18 @@ def test_a_job_without_the_store_knows_its_rank_and_names_the_remedy(monkeypatch
     assert monitor_compat.get_job() == (None, 1, 2)
     with pytest.raises(UserError, match="key-value store .* upgrade jaxlab"):
         coordination.all_gather("key", 5)
+
+
+@without(
+    "jax._src.cudnn.fused_attention_stablehlo:dot_product_attention",
+    "jax._src.cudnn.fused_attention_stablehlo:MaskType",
+)
+def test_packed_attention_leaves_the_case_to_the_next_kernel():
+    x = np.ones((1, 8, 1, 8), jnp.bfloat16)
+    mask = Mask(causal=True, segments_bt=np.zeros((1, 8), np.int32))
+    kernel = functools.partial(cudnn.attend_packed, scale=1.0, softcap=None)
+    with pytest.raises(NotImplementedError, match="passes no offsets"):
+        jax.eval_shape(kernel, x, x, x, mask)
 
 
 @without("jax._src.xla_bridge:backends_are_initialized")

@@ -1,7 +1,7 @@
-"""Differences between JAX versions that affect the models, and one private module.
+"""Differences between JAX versions that affect the models, and two private names.
 
-Only `fused_attention_stablehlo` passes the offsets of packed documents to cuDNN.
-Without it, such sequences get a dense mask, which is slower.
+Only JAX's private `dot_product_attention`, with its `MaskType`, passes the offsets of
+packed documents to cuDNN. Without them, such sequences get a slower, dense mask.
 """
 
 from collections.abc import Callable

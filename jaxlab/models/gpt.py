@@ -31,10 +31,10 @@ from jaxlab.data.prefixes import PrefixTree
 from jaxlab.models import initializers, kernels, kv_cache
 from jaxlab.models.gpt_sizes import GPTSizes
 from jaxlab.models.layers import (
-    ADAPTED_OUTPUT,
     Linear,
     RMSNorm,
     apply_kernel,
+    choose_remat_policy,
     get_param,
 )
 from jaxlab.models.moe import GATED_ACTIVATIONS, ROUTING, Experts
@@ -375,13 +375,7 @@ def _block_class(model: GPTSizes) -> Any:
     """Returns `Block`, wrapped in `nn.remat` if the config asks for it."""
     if model.remat == "none":
         return Block
-    policies = jax.checkpoint_policies
-    dots = policies.save_from_both_policies(
-        policies.dots_with_no_batch_dims_saveable,
-        policies.save_only_these_names(ADAPTED_OUTPUT),
-    )
-    dots = policies.save_from_both_policies(dots, kernels.is_kernel_result)
-    policy = dots if model.remat == "dots" else None
+    policy = choose_remat_policy(model.remat)
     # A scan already keeps XLA from merging the recomputation with the forward pass.
     return nn.remat(Block, prevent_cse=not model.scan, policy=policy)
 

@@ -4,6 +4,7 @@ With manual collectives (`by_hand`) they run under `shard_map`, on per-device sh
 """
 
 import dataclasses
+from collections.abc import Callable
 from typing import Any
 
 import flax.linen as nn
@@ -21,6 +22,18 @@ from jaxlab.parallel.mesh import RULES
 
 ADAPTED_OUTPUT = "adapted_output"
 """Names the output of a LoRA layer, so that remat saves it and not its two terms."""
+
+
+def choose_remat_policy(remat: str) -> Callable[..., Any] | None:
+    """Returns the policy of a `remat` setting: `dots` repeats only elementwise work."""
+    if remat != "dots":
+        return None
+    policies = jax.checkpoint_policies
+    matmuls = policies.save_from_both_policies(
+        policies.dots_with_no_batch_dims_saveable,
+        policies.save_only_these_names(ADAPTED_OUTPUT),
+    )
+    return policies.save_from_both_policies(matmuls, kernels.is_kernel_result)
 
 
 class RMSNorm(nn.Module):

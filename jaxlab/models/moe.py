@@ -98,7 +98,9 @@ class Experts(nn.Module):
         x_gpmd = constrain(x_gpmd, "batch", "mlp", None, None)
         shards = tuple(jax.ShapeDtypeStruct(w.shape[1:], w.dtype) for w in matrices)
         is_even = per_device.shards_evenly(len(x_btd), hidden)
-        kernel = grouped_matmul.find_kernel(choice_gmk[0].size, shards, is_even)
+        kernel = None
+        if not self.is_initializing():
+            kernel = grouped_matmul.find_kernel(choice_gmk[0].size, shards, is_even)
         apply_experts = partial(_apply_experts, GATED_ACTIVATIONS[c.activation], kernel)
         map_shards = _vmap_over_shards if kernel is None else _map_over_devices
         y_gpmd = map_shards(apply_experts, matrices, x_gpmd, choice_gmk, prob_gmk)

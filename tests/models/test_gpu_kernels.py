@@ -163,9 +163,13 @@ def trace_sampling(model, mesh, rows=4, slots=1001):
     cache = jax.eval_shape(lambda: kv_cache.empty_sampling_cache(model, rows, slots))
     key = jax.eval_shape(lambda: jax.random.key(0))
     ids = [jax.ShapeDtypeStruct(x, jnp.int32) for x in [(rows, 33), (), (rows,)]]
-    params, cache, key, (chunk, start, token) = abstract((params, cache, key, ids), mesh)
-    prefill = generate.prefill.trace(model, params, cache, chunk, start)
-    return cache, prefill, generate.decode.trace(model, params, cache, token, token, key)
+    params, cache, key, (chunk, start, token) = abstract(
+        (params, cache, key, ids), mesh
+    )
+    with aot.trace_for(mesh):
+        prefill = generate.prefill.trace(model, params, cache, chunk, start)
+        decode = generate.decode.trace(model, params, cache, token, token, key)
+    return cache, prefill, decode
 
 
 @pytest.mark.parametrize(
@@ -177,8 +181,7 @@ def trace_sampling(model, mesh, rows=4, slots=1001):
 )
 def test_sampling_stores_no_logits(fields):
     mesh = open_gpu()
-    with aot.trace_for(mesh):
-        _, *programs = trace_sampling(dataclasses.replace(MODEL, **fields), mesh)
+    _, *programs = trace_sampling(dataclasses.replace(MODEL, **fields), mesh)
     for work in map(count_work, programs):
         assert (work["forward"], work["logits"]) == (MODEL.layers, 0)
 
@@ -187,8 +190,8 @@ def test_sampling_stores_no_logits(fields):
 def test_decoding_copies_no_cache(scan, rows):
     mesh = open_gpu()
     model = dataclasses.replace(MODEL, scan=scan)
+    cache, _, decode = trace_sampling(model, mesh, rows, slots=8191)
     with aot.trace_for(mesh):
-        cache, _, decode = trace_sampling(model, mesh, rows, slots=8191)
         compiled = decode.lower().compile(absent_gpu_options())
     sizes = [x.size * x.dtype.itemsize for x in jax.tree.leaves(cache)]
     memory = compiled.memory_analysis()
@@ -200,10 +203,19 @@ def test_decoding_copies_no_cache(scan, rows):
 
 def test_the_vision_encoder_stores_no_logits():
     sizes = vision_encoder.VisionSizes(
-        layers=2, width=160, heads=2, window=112, full_layers=(1,), dtype="bfloat16"
+        layers=2, width=160, heads=2, deep=(), merge=1, window=112, full=(1,)
     )
-    encoder = vision_encoder.VisionEncoder(sizes)
-    raise NotImplementedError(encoder)
+    encoder = vision_encoder.VisionTower(sizes, "bfloat16")
+    grids = ((9, 11),)
+    patches = jax.ShapeDtypeStruct((99, 3 * sizes.frames * sizes.patch**2), "float32")
+    params = jax.eval_shape(
+        lambda: vision_encoder.init_params(sizes, jax.random.key(0))
+    )
+    gradient = jax.grad(lambda p, x: encoder.apply({"params": p}, x, grids)[0].sum())
+    mesh = open_gpu()
+    with aot.trace_for(mesh):
+        work = count_work(jax.jit(gradient).trace(*abstract((params, patches), mesh)))
+    assert (work["forward"], work["backward"], work["logits"]) == (2, 2, 0)
 
 
 @pytest.mark.parametrize("axes", [{}, {"data": 2, "tensor": 2}])
@@ -214,8 +226,8 @@ def test_experts_do_the_work_of_a_dense_layer(axes):
         tokens = jax.ShapeDtypeStruct((2, 999), jnp.int32)
         apply = gpt.GPT(model).apply
         gradient = jax.grad(lambda p, x: apply({"params": p}, x).sum())
+        arguments = abstract((gpt.param_shapes(model), tokens), mesh)
         with aot.trace_for(mesh):
-            arguments = abstract((gpt.param_shapes(model), tokens), mesh)
             traced = jax.jit(gradient).trace(*arguments)
             traced.lower()
         return count_work(traced)
@@ -233,8 +245,8 @@ def test_experts_without_a_kernel_never_multiply_by_all(warnings):
     mesh = open_gpu("a100")
     model = dataclasses.replace(MODEL, layers=1, experts=16)
     tokens = jax.ShapeDtypeStruct((2, 999), jnp.int32)
+    arguments = abstract(({"params": gpt.param_shapes(model)}, tokens), mesh)
     with aot.trace_for(mesh):
-        arguments = abstract(({"params": gpt.param_shapes(model)}, tokens), mesh)
         traced = jax.jit(gpt.GPT(model).apply).trace(*arguments)
     active = 2 * tokens.size * model.experts_per_token * 3 * model.width * model.mlp
     assert active < count_work(traced)["flops"] < 1.6 * active

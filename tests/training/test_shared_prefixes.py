@@ -2,6 +2,7 @@
 
 import dataclasses
 import json
+import types
 from pathlib import Path
 
 import jax
@@ -46,6 +47,23 @@ def test_a_new_run_on_tpu_keeps_splash_attention(run, monkeypatch):
     monkeypatch.setattr(jax, "default_backend", lambda: "tpu")
     assert not shares(rows.adapt_to_rows(run, tokens, resumes=False))
     assert shares(rows.adapt_to_rows(run, tokens, resumes=True))
+
+
+@pytest.mark.parametrize(
+    "capability, length, cap, expected",
+    [
+        ("9.0", 48, None, True),  # the common prompt is half of a row
+        ("9.0", 2048, None, False),  # the other rows' keys outweigh the matmuls
+        ("9.0", 2048, 50.0, True),  # no kernel skips them with a soft cap
+        ("8.0", 2048, None, True),
+    ],
+)
+def test_a_gpu_shares_if_that_is_less_work(run, capability, length, cap, expected):
+    model = dataclasses.replace(run.model, scales=config.Scales(attention_cap=cap))
+    run = dataclasses.replace(run, seq_len=length, model=model)
+    tokens = load_tokens(run.data, run.data.corpus)
+    device = types.SimpleNamespace(compute_capability=capability)
+    assert shares(rows.choose_sharing(run, tokens, device)) == expected
 
 
 @pytest.mark.slow

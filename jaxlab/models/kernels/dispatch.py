@@ -42,6 +42,8 @@ KERNEL_PRIMITIVES = (
     "call_hi_primitive",
 )
 """The beginnings of the names of the JAX primitives that call a kernel."""
+FEW_KEYS = 16
+"""With so few keys, as in a model's `init`, the logits are smaller than the queries."""
 SAMPLE_LENGTH = 199
 """The keys of the case that verifies a kernel: more than a block, and odd."""
 
@@ -82,7 +84,7 @@ def attention(
     scale = scale or q_bthe.shape[-1] ** -0.5
     qkv = (q_bthe, k_bske, v_bske)
     platform = get_target_platform()
-    if platform == "gpu":
+    if platform == "gpu" and k_bske.shape[1] > FEW_KEYS:
         return _attend_on_gpu(qkv, mask, scale, softcap)
     if platform == "tpu" and splash.is_supported(q_bthe, k_bske, mask):
         return splash.attend(*qkv, mask, scale=scale, softcap=softcap)
@@ -167,9 +169,7 @@ def _verify(name: str, case: _Case) -> None:
     _, t, h, e = case.qkv[0].shape
     group = h // case.qkv[1].shape[2]
     queries = 1 if t == 1 else SAMPLE_LENGTH
-    keys = queries if case.mask.causal else SAMPLE_LENGTH
-    if keys == 1:  # a single weight has no gradient to compare
-        queries = keys = SAMPLE_LENGTH
+    keys = SAMPLE_LENGTH
     mask = _draw_mask(case.mask, queries, keys)
     softcap = None if case.softcap is None else 2.0  # low enough to matter
     options = {"scale": 1.5 * e**-0.5, "softcap": softcap}

@@ -19,13 +19,12 @@ from typing import Any, Literal
 
 import chex
 import flax.linen as nn
-import jax
 import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float
 
 from jaxlab.models import kernels
-from jaxlab.models.layers import Linear, RMSNorm, get_param
+from jaxlab.models.layers import Linear, RMSNorm, choose_remat_policy, get_param
 from jaxlab.models.rotary import RopeTables, apply_rope, base_frequencies, rope_tables
 from jaxlab.models.vlm.image_processing import Grid
 
@@ -299,8 +298,7 @@ def _block_class(remat: str) -> Any:
     """Returns `VisionBlock`, wrapped in `nn.remat` if `remat` asks for it."""
     if remat == "none":
         return VisionBlock
-    dots = jax.checkpoint_policies.dots_with_no_batch_dims_saveable
-    policy = dots if remat == "dots" else None
+    policy = choose_remat_policy(remat)
     return nn.remat(VisionBlock, policy=policy, static_argnums=(3,))  # `attend`
 
 
