@@ -51,7 +51,6 @@ def describe_rival() -> dict[str, Any]:
 
 def make_config(batch_size: int) -> SFTConfig:
     """Returns the trainer's settings."""
-    on_gpu = torch.cuda.is_available()
     names = {field.name for field in dataclasses.fields(SFTConfig)}
     is_renamed = "activation_checkpointing" in names  # in transformers 5.23
     checkpointing = "activation" if is_renamed else "gradient"
@@ -63,9 +62,9 @@ def make_config(batch_size: int) -> SFTConfig:
         train_sampling_strategy="group_by_length",
         max_length=None,
         pad_to_multiple_of=8,
-        bf16=on_gpu,
-        use_cpu=not on_gpu,
-        model_init_kwargs={"dtype": "bfloat16" if on_gpu else "float32"},
+        bf16=True,
+        use_cpu=not torch.cuda.is_available(),
+        model_init_kwargs={"dtype": "bfloat16"},
         include_num_input_tokens_seen="non_padding",
         logging_nan_inf_filter=False,
         disable_tqdm=True,
