@@ -8,7 +8,7 @@ import re
 
 from jaxlab.errors import ConfigError
 
-CURRENT = "0.10"
+CURRENT = "0.11"
 """The start of `jaxlab.__version__`; a patch release changes no behavior."""
 
 

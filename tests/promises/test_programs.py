@@ -18,50 +18,7 @@ from tests.support.markdown import join_python_blocks
 HERE = Path(__file__).parent
 RELEASED = json.loads((HERE / "last_release.json").read_text())
 
-_ROUND_FIELDS = (
-    "inner.steps|fragments|delay|comm.dtype|outer.lr|momentum|gamma|(no-)?nesterov"
-    "|exchange|exchange.inner"
-)
-_TEST_FIELDS = (
-    "false.alarms.per.hour|deviations|block|chance|persistence(.all)?|warmup"
-    "|history(.stride)?"
-)
-BREAKS = {
-    "islands in rounds": (
-        rf"--island\.({_ROUND_FIELDS}) is gone",
-        rf"\.Island: the argument '({_ROUND_FIELDS})' is gone",
-        r"\.Island: the argument '(relay|may_differ|max_mbit)' is not number",
-        r"\.Island\.(is_streaming|outer_kwargs|should_join_rounds|with_rounds_of) ",
-    ),
-    "`jaxlab.optim.islands`": (r"^jaxlab\.optim\.islands cannot",),
-    "`Peers`": (r"\.islands\.(Peers|Message) is gone",),
-    "`NetworkPeers`": (
-        r"\.NetworkPeers\.(fetch|fetch_from|place|share|swap) is gone",
-        r"\.NetworkPeers: the argument '(profile|entries)' has no default",
-    ),
-    "`IslandLoop`": (r"\.IslandLoop: the argument 'options' has no default",),
-    "`Checkpoints.orbax`": (
-        r"\.Checkpoints: the argument ('orbax'|'other_items'|.* is not number)",
-    ),
-    "`overlap` predicts no times": (
-        r"\.overlap\.(Hardware|Report\.exposed_seconds) is gone",
-        r"\.overlap\.(Policy|schedule_report): the argument 'hardware' is gone",
-        r"\.overlap\.(Report|Site): the argument '(\w*seconds|error|times)' is ",
-    ),
-    "`Recorder.record_gc_pauses`": (r"\.record_gc_pauses is gone",),
-    "the supervisor's own straggler test": (
-        r"\.detect_slow is gone",
-        rf"--detect\.({_TEST_FIELDS}) is gone",
-        r"\.health\.(DetectConfig|Baseline): the argument ",
-    ),
-    "`objective.replay_rewordings`": (
-        r"--objective\.replay.rewordings is gone",
-        r"\.Objective: the argument 'replay_rewordings' is gone",
-    ),
-    "the dashboard's own routes": (r"^routes: /(wish|frame/\{host\}/\{slot\}) ",),
-    "the extra `baselines`": ("^extras: baselines ",),
-    "`SHARD`": ("^targets of make: SHARD ",),
-}
+BREAKS: dict[str, tuple[str, ...]] = {}
 """By the changelog's words for a break, patterns for the lines of `broken`."""
 
 
@@ -73,15 +30,14 @@ def test_only_the_listed_names_and_flags_break():
     current = json.loads(subprocess.check_output(command, cwd=ROOT, env=environment))
     lines = broken(RELEASED, current)
     patterns = [pattern for group in BREAKS.values() for pattern in group]
-    assert [x for x in lines if not re.search("|".join(patterns), x)] == []
+    assert [x for x in lines if not any(re.search(y, x) for y in patterns)] == []
     assert [x for x in patterns if not any(re.search(x, line) for line in lines)] == []
 
 
-@pytest.mark.parametrize("words", BREAKS)
-def test_changelog_explains_each_break(words):
+def test_changelog_explains_each_break():
     unreleased = (ROOT / "CHANGELOG.md").read_text().split("\n## ")[1]
-    entries = unreleased.split("\n- ")
-    assert any(x.startswith("**Breaking:**") and words in x for x in entries)
+    entries = [x for x in unreleased.split("\n- ") if x.startswith("**Breaking:**")]
+    assert [words for words in BREAKS if not any(words in x for x in entries)] == []
 
 
 def is_unchanged(page):
