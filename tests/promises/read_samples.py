@@ -25,7 +25,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 from unittest import mock
 
 import jax
@@ -68,6 +68,12 @@ FINETUNE_ARGV = f"""finetune_hf --out runs/finetune {_LOGGED} --init.path base
 LORA_ARGV = f"""finetune_hf --out runs/lora {_LOGGED} --init.path runs/base --steps 12
  --lora.rank 2 --batch-size 8 --seq-len 16 --optimizer.lr 0.01 --data.corpus texts
  --data.cache tokens --data.eval-fraction 0.2 --health.no-monitor""".split()
+DPO_ARGV = f"""finetune_hf --out runs/dpo {_LOGGED} --init.path base --epochs 2
+ --lora.rank 2 --batch-size 8 --seq-len 64 --optimizer.lr 0.003 --data.cache tokens
+ --data.corpus pairs.jsonl --data.eval-fraction 0.2 --health.no-monitor""".split()
+EXPERTS_ARGV = f"""gpt_tiny --out runs/experts {_SHORT} --steps 12 --model.experts 4
+ --model.experts-per-token 2 --optimizer.lr 0.02 --optimizer.warmup 2
+ --health.no-monitor""".split()
 REPLICA_FLAGS = {
     "gossip": "",
     "local_steps": "--optimizer.inner-steps 4",
@@ -545,10 +551,21 @@ def evaluate_spinner() -> dict[str, Any]:
 def read_element_agent(
     folder: str = "runs/elements", temperature: float = 1.0
 ) -> dict[str, Any]:
-    """Returns an RL run's store, and how its latest weights score the stored pages.
+    """Returns `score_experience`'s values; an element policy needs no environment."""
+    return score_experience(folder, {}, temperature)
 
-    It starts no browser, since an element policy does not depend on the environment.
-    """
+
+def read_vlm() -> dict[str, Any]:
+    """Returns `score_experience`'s values for a policy that reads screenshots."""
+    from jaxlab import config
+    from jaxlab.rl import launch
+
+    space = launch.probe_env(config.load("runs/vlm/config.json"))
+    return score_experience("runs/vlm", space, temperature=1.0)
+
+
+def score_experience(folder: str, space: Any, temperature: float) -> dict[str, Any]:
+    """Returns an RL run's store, and how its latest weights score the stored steps."""
     from jaxlab import config
     from jaxlab.rl.data_manager import queries
     from jaxlab.rl.data_manager.store import Store
@@ -556,7 +573,7 @@ def read_element_agent(
     from jaxlab.rl.rollout_service.weight_store import load_weights
 
     run = config.load(f"{folder}/config.json")
-    policy = run.policy.build({})
+    policy = run.policy.build(space)
     with Store(folder) as store:
         latest = queries.latest_version(store.database)
         rows = [row for task in run.envs.tasks for row in store.experience(task)]
@@ -703,8 +720,23 @@ def score_and_resume(folder: str) -> dict[str, Any]:
     }
 
 
-def train_gossip(steps: int, replicas: int = 4, **settings: Any) -> dict[str, Any]:
-    """Runs or resumes a user's loop around plain AdamW; returns the weights."""
+class GossipLoop(NamedTuple):
+    """A user's own loop, as `checkpoint.resume` has restored it."""
+
+    step: Callable[..., Any]
+    state: Any
+    start: int
+    save: Any
+
+    @property
+    def checksum(self) -> str:
+        """The checksum of the state, without the steering that format 10 added."""
+        params, opt_state = self.state
+        return checksum((params, opt_state._replace(steering=None)))
+
+
+def restore_gossip(replicas: int = 4, **settings: Any) -> GossipLoop:
+    """Restores a user's loop around plain AdamW."""
     import jax.numpy as jnp
     import optax
 
@@ -719,8 +751,16 @@ def train_gossip(steps: int, replicas: int = 4, **settings: Any) -> dict[str, An
 
     step = optim.replicate_step(train_step, replicas)
     state = optim.replicate_state((jnp.ones(4), tx.init(jnp.ones(4))), replicas)
-    state, start, save = checkpoint.resume("own_loop", state)
-    restored = checksum((state[0], state[1]._replace(steering=None)))  # not stored
+    return GossipLoop(step, *checkpoint.resume("own_loop", state))
+
+
+def train_gossip(steps: int, **settings: Any) -> dict[str, Any]:
+    """Resumes that loop; returns the weights."""
+    from jaxlab import optim
+
+    loop = restore_gossip(**settings)
+    restored = loop.checksum
+    step, state, start, save = loop
     for number in range(start, steps):
         batch = np.random.default_rng(number).normal(size=(16, 4)).astype(np.float32)
         state = jax.block_until_ready(step(*state, batch))
@@ -873,11 +913,13 @@ def repeat_command(argv: list[str], *tags: str) -> dict[str, Any]:
     return values
 
 
-def resume_from_cache(argv: list[str]) -> dict[str, Any]:
+def resume_from_cache(
+    argv: list[str], resume: Callable[[list[str]], dict[str, Any]] = repeat_command
+) -> dict[str, Any]:
     """Resumes a fine-tune with its token cache, which gets no further entry."""
     (stored,) = Path("chat_tokens").glob("chats-*")
     stored = relocate_tokens(stored, Path("chats.jsonl").resolve(), "base")
-    values = {"tokens": read_tokens(stored)} | repeat_command(argv)
+    values = {"tokens": read_tokens(stored)} | resume(argv)
     entries = list(Path("chat_tokens").glob("*/meta.json"))
     return values | {"cache entries": len(entries)}
 
@@ -1161,16 +1203,22 @@ def rerun_study(folder: str, *argv: str) -> dict[str, Any]:
 
 def read_uncached(argv: list[str]) -> dict[str, Any]:
     """Scores and resumes a run, each without a token cache; returns its tokens too."""
-    from jaxlab import data, training
+    from jaxlab import training
 
     trained = training.load_trained(argv[argv.index("--out") + 1])
     loss, targets, size = training.held_out_loss(trained, trained.run.data.corpus)
     values = {"score": {"loss": loss, "targets": targets, "bytes": size}}
     shutil.rmtree("tokens")
-    values |= repeat_command(argv, "train/epoch")
+    return values | repeat_command(argv, "train/epoch") | read_new_tokens()
+
+
+def read_new_tokens() -> dict[str, Any]:
+    """Returns the tokenizer and the tokens of the only entry in the cache `tokens`."""
+    from jaxlab import data
+
     (meta,) = Path("tokens").glob("*/meta.json")
     tokens = data.open_tokens(meta.parent, verify=True)
-    values["tokenizer"] = tokens.tokenizer.fingerprint
+    values: dict[str, Any] = {"tokenizer": tokens.tokenizer.fingerprint}
     for split, ids in (("train", tokens.train), ("eval", tokens.eval)):
         values[f"{split} tokens"] = {"count": len(ids), "ids": checksum(ids[:])}
     return values
@@ -1402,6 +1450,21 @@ def resume_web_agent() -> dict[str, Any]:
     return values | {"lost successes": lost.total()}
 
 
+def resume_dpo() -> dict[str, Any]:
+    """Finishes a DPO run, whose corpus is tokenized and split again."""
+    values = repeat_command(DPO_ARGV, "train/pairs", "train/epoch")
+    del values["weights"]  # merged ones, which depend on a matmul's rounding
+    return values
+
+
+def resume_steered_gossip() -> dict[str, Any]:
+    """Resumes a run and a loop for only three steps: quantizing amplifies rounding."""
+    return {
+        "run": repeat_command(make_replicas_argv("gossip")),
+        "own loop": train_replicas("gossip", steps=24),
+    }
+
+
 READERS = {
     "v1": {
         "text": lambda: {
@@ -1564,6 +1627,28 @@ READERS = {
         "form": read_web_agent,
         "form.acted": act_on_form,
         "form.resumed": resume_web_agent,
+    },
+    "v10": {
+        "finetune": read_finetune,
+        "finetune.cached": lambda: resume_from_cache(FINETUNE_ARGV),
+        "dpo": resume_dpo,
+        "experts": lambda: {
+            "score": score("runs/experts"),
+            "resumed": repeat_command(EXPERTS_ARGV),
+        },
+        "gossip": resume_steered_gossip,
+        "island": read_averaging_island,
+        "health": read_restarting_job,
+        "tries": read_git_study,
+        "agents_study": lambda: {
+            "study": read_study("studies/finished"),
+            "paper": read_results("studies/finished"),
+        },
+        "agents_study.resumed": lambda: rerun_study(
+            "studies/stopped", "resume", "studies/stopped", "--budget=turns=400"
+        ),
+        "vlm": read_vlm,
+        "vlm.resumed": lambda: resume_agent("runs/vlm"),
     },
 }
 """By format version and sample name; NAME.SUFFIX is another reader of NAME."""

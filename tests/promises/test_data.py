@@ -2,7 +2,7 @@
 
 Each archive in `v*/` is extracted into an empty folder. The values that this
 checkout reads from it, and the results of resuming it, must match those recorded by the
-commit that wrote it.
+commit that wrote it. CI opens every sample, and resumes one of each kind.
 """
 
 import json
@@ -19,10 +19,12 @@ from jaxlab import research
 from jaxlab.errors import UserError
 from jaxlab.islands.membership.leases import PROTOCOL_VERSION
 from tests.promises import read_samples
+from tests.promises.open_samples import OPENERS
 from tests.research.support.shortcuts import take_shortcuts
 from tests.rl.support.requirements import needs_browser
 from tests.rl.support.runs import fork_processes
 from tests.support import postgres
+from tests.support.cases import campaign_except
 
 __all__ = ["take_shortcuts"]  # a fixture
 
@@ -37,6 +39,7 @@ COMMITS = {
     "v7": "88865647",
     "v8": "3fac2711",
     "v9": "5a6d7e55",
+    "v10": "9bd50137",
 }
 needs_postgres = pytest.mark.skipif(
     postgres.find_binaries() is None, reason="PostgreSQL is not installed"
@@ -67,20 +70,32 @@ MARKS = {
 }
 """Other samples are `slow`."""
 FURTHER_RESUMES = {
-    ("v3", "agent.resumed"),
-    ("v3", "bucket.resumed"),
-    ("v3", "lora.resumed"),
-    ("v4", "elements.resumed"),
-    ("v7", "postgres.resumed"),
-    ("v8", "agent.resumed"),
+    "v1-agent": ("v3-agent.resumed", "v8-agent.resumed"),
+    "v1-study": ("v7-continued_study.resumed",),
+    "v2-lora": ("v3-lora.resumed", "v9-lora"),
+    "v4-bucket": ("v3-bucket.resumed",),
+    "v6-postgres": ("v7-postgres.resumed",),
+    "v7-recipe": ("v6-ema", "v6-muon"),
+    "v8-book": ("v9-utf16", "v9-semicolons", "v9-duplicates"),
+    "v9-drift_local_steps": ("v8-gossip", "v9-local_steps", "v9-drift"),
+    "v9-form.resumed": ("v4-elements.resumed", "v5-elements.resumed"),
+    "v9-island.resumed": ("v2-island",),
+    "v10-agents_study.resumed": ("v9-agents_study.resumed",),
+    "v10-experts": ("v6-experts",),
+    "v10-finetune": (
+        *("v7-packed", "v7-packed.cached", "v9-finetune", "v9-finetune.cached"),
+        "v10-finetune.cached",
+    ),
+    "v10-gossip": ("v4-gossip", "v5-gossip", "v6-gossip", "v7-gossip", "v9-gossip"),
+    "v10-island": ("v5-island", "v6-island", "v7-island"),
 }
-"""Only campaigns resume these samples. CI opens them, and resumes the same kind of run
-in v1-agent and v6-postgres, v4-bucket, v2-lora, and v5-elements.resumed."""
+"""By a sample that CI resumes, the others of its kind, which only campaigns resume."""
+CAMPAIGN_SAMPLES = {name for names in FURTHER_RESUMES.values() for name in names}
 
 
 def list_marks(version, sample):
     marks = MARKS.get(sample, (pytest.mark.slow,))
-    is_further = (version, sample) in FURTHER_RESUMES
+    is_further = f"{version}-{sample}" in CAMPAIGN_SAMPLES
     return (*marks, pytest.mark.campaign) if is_further else marks
 
 
@@ -120,7 +135,17 @@ def read_recorded(version, sample):
     path = SAMPLES / version / f"{sample}.jax-0.12.json"
     if jax.__version_info__ < (0, 12) or not path.exists():
         path = SAMPLES / version / f"{sample}.json"
-    return json.loads(path.read_text())
+    recorded = json.loads(path.read_text())
+    if "lease" in recorded and int(version.removeprefix("v")) < 10:
+        migrate_island(recorded)
+    return recorded
+
+
+def select_keys(recorded, values):
+    """Returns the recorded values under the keys of `values`, at any depth."""
+    if not isinstance(values, dict):
+        return recorded
+    return {key: select_keys(recorded[key], value) for key, value in values.items()}
 
 
 def find_differences(old, new, path=""):
@@ -155,8 +180,6 @@ def test_sample_matches_recorded_values(extract, request, version, sample):
         for episode in recorded["agent"]["episodes"]:
             if episode[-2:] == [8, "limit"]:
                 episode[-2] = 2
-    if "lease" in recorded:
-        migrate_island(recorded)
     with fork_processes():
         values = read_samples.read(version, sample)
     if (version, sample) == ("v1", "study"):
@@ -177,6 +200,25 @@ def test_sample_matches_recorded_values(extract, request, version, sample):
     if lines and on_xeon.exists():
         lines = list(find_differences(json.loads(on_xeon.read_text()), values))
     assert not lines, "\n".join([f"differs from commit {COMMITS[version]}:", *lines])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", OPENERS)
+def test_sample_opens(extract, name):
+    version, sample = name.split("-")
+    extract(version, sample)
+    values = json.loads(json.dumps(OPENERS[name]()))
+    recorded = read_recorded(version, sample)
+    assert values == select_keys(recorded, values)
+
+
+def test_ci_opens_every_sample():
+    names = {f"{v}-{x}" for v, readers in read_samples.READERS.items() for x in readers}
+    assert FURTHER_RESUMES.keys() <= names - CAMPAIGN_SAMPLES
+    assert OPENERS.keys() <= CAMPAIGN_SAMPLES <= names
+    opened = {name.split(".")[0] for name in names - CAMPAIGN_SAMPLES | OPENERS.keys()}
+    archives = SAMPLES.glob("v*/*.tar.xz")
+    assert opened == {f"{x.parent.name}-{x.name.split('.')[0]}" for x in archives}
 
 
 @pytest.mark.slow
@@ -207,7 +249,9 @@ def test_token_cache_is_reused(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", ["v1", "v7", "v8", "v9"])
+@pytest.mark.parametrize(
+    "version", campaign_except(["v1", "v7", "v8", "v9", "v10"], "v10")
+)
 def test_supervisor_resumes_in_stored_folder(extract, version):
     """It keeps the keys that running agents hold, the events and the earlier logs."""
     extract(version, "health")

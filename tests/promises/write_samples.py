@@ -1,11 +1,11 @@
-"""Writes the samples of format 9, at the commit of release 0.9.0.
+"""Writes the samples of format 10, at the commit of release 0.10.0.
 
-    git clone . CHECKOUT && cd CHECKOUT && git checkout 5a6d7e55
+    git clone . CHECKOUT && cd CHECKOUT && git checkout 9bd50137
     python3.14 -m venv .venv
     .venv/bin/pip install -e '.[dev,gui,research]' -c constraints/py314.txt
-    .venv/bin/python .../tests/promises/write_samples.py .../v9 [SAMPLE ...]
+    .venv/bin/python .../tests/promises/write_samples.py .../v10 [SAMPLE ...]
     mkdir EMPTY && cd EMPTY
-    CHECKOUT/.venv/bin/python .../tests/promises/read_samples.py .../v9 [SAMPLE ...]
+    CHECKOUT/.venv/bin/python .../tests/promises/read_samples.py .../v10 [SAMPLE ...]
 
 This script writes an archive per sample, each from an empty folder of its own.
 `read_samples.py` then records beside each archive what the same commit reads from it.
@@ -16,9 +16,7 @@ The stored files contain the path of CHECKOUT and the host name, so choose neutr
 """
 
 import contextlib
-import csv
 import functools
-import io
 import json
 import os
 import random
@@ -69,9 +67,9 @@ def has_metric(folder: str, tag: str) -> bool:
     return path.exists() and tag in path.read_text()
 
 
-def write_corpus_file(path: Path, text: str, encoding: str = "utf-8") -> None:
+def write_corpus_file(path: Path, text: str) -> None:
     """Writes a file with a fixed mtime, which is part of the token cache key."""
-    path.write_bytes(text.encode(encoding))
+    path.write_text(text)
     os.utime(path, (1.7e9, 1.7e9))
 
 
@@ -87,136 +85,122 @@ def train_until(argv: list[str], last_step: int) -> None:
     """Trains with the arguments of `jaxlab train`, until a SIGTERM at `last_step`."""
     from jaxlab import config
     from jaxlab.train import train
+    from jaxlab.training.signals import Stopped
 
     def stop(step: int, *_: Any) -> None:
         if step == last_step - 1:  # the next step notices it
             signal.raise_signal(signal.SIGTERM)
 
-    train(config.parse(argv), print, stop)
+    with contextlib.suppress(Stopped):
+        train(config.parse(argv), print, stop)
 
 
-CHATML = (
-    "{% for m in messages %}{{ '<|im_start|>' + m.role + '\n' + m.content"
-    " + '<|im_end|>\n' }}{% endfor %}"
-    "{% if add_generation_prompt %}{{ '<|im_start|>assistant\n' }}{% endif %}"
+EOS = "<|end|>"
+CHAT_TEMPLATE = (
+    "{% for m in messages %}{{ m.role + '\n' + m.content + eos_token }}{% endfor %}"
+    "{% if add_generation_prompt %}{{ 'assistant\n' }}{% endif %}"
 )
+
+
+def draw_message(rng: random.Random, role: str, words: int) -> dict[str, str]:
+    """Returns a message of so many words."""
+    return {"role": role, "content": " ".join(rng.choices(WORDS, k=words))}
+
+
+def write_rows(name: str, rows: list[dict[str, Any]]) -> None:
+    """Writes a JSONL corpus."""
+    write_corpus_file(Path(name), "".join(json.dumps(row) + "\n" for row in rows))
 
 
 def write_conversations() -> None:
     """Writes `chats.jsonl`, whose rows and prompts repeat, and are partly long."""
     rng = random.Random(0)
-
-    def draw(role: str, words: int) -> dict[str, str]:
-        return {"role": role, "content": " ".join(rng.choices(WORDS, k=words))}
-
-    prompts = [draw("user", 3) for _ in range(30)]
-    rows = [[rng.choice(prompts), draw("assistant", 3)] for _ in range(60)]
+    draw = functools.partial(draw_message, rng)
+    system = draw("system", 8)
+    prompts = [draw("user", 3) for _ in range(60)]
+    rows = [[system, rng.choice(prompts), draw("assistant", 3)] for _ in range(100)]
+    rows += [[rng.choice(prompts), draw("assistant", 6)] for _ in range(60)]
     rows += rng.choices(rows, k=30)
     for _ in range(10):
-        rows.append([rng.choice(prompts), draw("assistant", 80)])
-        rows.append([draw(role, 12) for role in ("user", "assistant") * 3])
+        rows.append([draw(role, 6) for role in ("user", "assistant") * 2])
+    rows.append([draw("user", 70), draw("assistant", 3)])
     rng.shuffle(rows)
-    lines = [json.dumps({"messages": row}) + "\n" for row in rows]
-    write_corpus_file(Path("chats.jsonl"), "".join(lines))
+    write_rows("chats.jsonl", [{"messages": row} for row in rows])
+
+
+def write_pairs() -> None:
+    """Writes `pairs.jsonl`, whose chosen answers are the shorter ones."""
+    draw = functools.partial(draw_message, random.Random(0))
+    rows = [
+        {
+            "prompt": [draw("user", 4)],
+            "chosen": [draw("assistant", 3)],
+            "rejected": [draw("assistant", 6)],
+        }
+        for _ in range(80)
+    ]
+    write_rows("pairs.jsonl", rows)
 
 
 def write_tokenizer() -> None:
     """Writes `tokenizer`: byte-level BPE with a chat template."""
-    from tokenizers import ByteLevelBPETokenizer
+    from jaxlab.data import bpe
 
-    tokenizer = ByteLevelBPETokenizer()
-    special = ["<|im_start|>", "<|im_end|>"]
-    text = " ".join([*WORDS, "user", "assistant"])
-    tokenizer.train_from_iterator([text] * 2, 320, special_tokens=[*special])
+    text = " ".join(WORDS * 2) + "\n" + "\n".join(["system", "user", "assistant"])
     Path("tokenizer").mkdir()
-    tokenizer.save("tokenizer/tokenizer.json")
-    settings = {"eos_token": special[1], "chat_template": CHATML}
+    trained = bpe.train_tokenizer_json([text] * 2, 340, EOS)
+    Path("tokenizer/tokenizer.json").write_text(trained)
+    settings = {"eos_token": EOS, "chat_template": CHAT_TEMPLATE}
     Path("tokenizer/tokenizer_config.json").write_text(json.dumps(settings))
 
 
-def write_finetune() -> list[str]:
-    """Writes a fine-tuning run on those conversations, stopped in its first epoch."""
+def write_base() -> None:
+    """Writes `base`, a Hugging Face model with a chat template."""
     write_corpus()
-    write_conversations()
     write_tokenizer()
     flags = "--data.tokenizer=tokenizer", "--model.width=8", "--seq-len=64"
     run(*train_argv("gpt_tiny", "runs/base", *flags, "--optimizer.lr=0.05"))
     run("-m", "jaxlab", "export", "runs/base", "base")
+
+
+def write_finetune() -> list[str]:
+    """Writes a fine-tuning run with shared prefixes, stopped in its first epoch."""
+    write_base()
+    write_conversations()
     train_until(read_samples.FINETUNE_ARGV, last_step=3)
     return ["chats.jsonl", "base", "chat_tokens", "runs/finetune"]
 
 
-def write_lora() -> list[str]:
-    """Writes a finished run, and a stopped LoRA run on that run's checkpoint."""
+def write_dpo() -> list[str]:
+    """Writes a DPO run with adapters, stopped in its first epoch."""
+    write_base()
+    write_pairs()
+    train_until(read_samples.DPO_ARGV, last_step=2)
+    return ["pairs.jsonl", "base", "runs/dpo"]
+
+
+def write_experts() -> list[str]:
+    """Writes a stopped run of four experts, of which each token takes two."""
     write_corpus()
-    flags = "--optimizer.lr=0.05", "--health.no-monitor", "--loggers=jsonl"
-    run(*train_argv("gpt_tiny", "runs/base", *flags))
-    train_until(read_samples.LORA_ARGV, last_step=6)
-    return ["texts", "runs/base", "runs/lora"]
+    train_until(read_samples.EXPERTS_ARGV, last_step=6)
+    return ["texts", "runs/experts"]
 
 
-def draw_documents(count: int) -> list[str]:
-    """Returns documents with accents, and with the characters that delimit fields."""
-    rng = random.Random(0)
-    words = [*WORDS, "größe", "café", "日本", "a,b,", "c;d", '"quoted"', "\n"]
-    return [" ".join(rng.choices(words, k=30)) for _ in range(count)]
-
-
-def write_corpus_run(corpus: str) -> list[str]:
-    """Writes a run that stops in mid-epoch; the archive lacks its token cache."""
-    train_until(read_samples.make_corpus_argv(corpus), last_step=6)
-    return [corpus, "runs/corpus"]
-
-
-def write_utf16() -> list[str]:
-    """Writes a run on UTF-16 files of both byte orders, with Windows' line endings."""
-    Path("utf16").mkdir()
-    for i, document in enumerate(draw_documents(20)):
-        text = "\N{BYTE ORDER MARK}" + document.replace("\n", "\r\n")
-        encoding = "utf-16-be" if i % 4 == 0 else "utf-16-le"
-        write_corpus_file(Path(f"utf16/{i}.txt"), text, encoding)
-    return write_corpus_run("utf16")
-
-
-def write_semicolons() -> list[str]:
-    """Writes a run on a CSV file with `;` as its delimiter, and decimal commas."""
-    table = io.StringIO()
-    writer = csv.writer(table, delimiter=";")
-    writer.writerow(["price", "text"])
-    writer.writerows((f"{i},50", text) for i, text in enumerate(draw_documents(20)))
-    write_corpus_file(Path("table.csv"), table.getvalue(), "utf-8-sig")
-    return write_corpus_run("table.csv")
-
-
-def write_duplicates() -> list[str]:
-    """Writes a run on a folder that has each of its documents three times."""
-    Path("copies").mkdir()
-    for i, document in enumerate(draw_documents(8) * 3):
-        write_corpus_file(Path(f"copies/{i}.txt"), document)
-    return write_corpus_run("copies")
-
-
-def write_replicas(method: str) -> list[str]:
-    """Writes a run of four replicas, stopped in the middle of any round."""
+def write_gossip() -> list[str]:
+    """Writes steered gossip: a stopped run, and the checkpoint of a user's own loop."""
     write_corpus()
-    train_until(read_samples.make_replicas_argv(method), last_step=13)
-    return ["texts", "runs/replicas"]
-
-
-def write_loops() -> list[str]:
-    """Writes the checkpoints of a user's own loop, with each method for replicas."""
-    for method in read_samples.REPLICA_FLAGS:
-        read_samples.train_replicas(method, steps=13)
-    return ["loops"]
+    train_until(read_samples.make_replicas_argv("gossip"), last_step=21)
+    read_samples.train_replicas("gossip", steps=21)
+    return ["texts", "runs/replicas", "loops"]
 
 
 def write_island() -> list[str]:
-    """Writes the folder of an island in rounds after some, and the rendezvous folder.
+    """Writes an island's folder after some exchanges, and the rendezvous folder.
 
     The island is killed, so its lease stays behind. Its partner exits cleanly.
     """
     write_corpus()
-    flags = *ENDLESS, "--log-every=200", "--island.inner-steps=100"
+    flags = *ENDLESS, "--log-every=200", "--island.max-mbit=10"
     flags += "--checkpoint.every=500", "--checkpoint.keep-last=1"
 
     def start_island(name: str) -> subprocess.Popen:
@@ -367,85 +351,33 @@ def write_agents_study() -> list[str]:
     return ["project", "studies"]
 
 
-def write_comparisons() -> list[str]:
-    """Writes a repository in which `compare` has found a gain, and then none."""
-    from jaxlab.research import verbs
-
-    commit_project()
-    subprocess.run([*GIT, "tag", "base"], check=True)
-    for tag, factor in (("half", 0.5), ("same", 1.0), ("quarter", 0.25)):
-        scale_loss(factor)
-        subprocess.run([*GIT, "commit", "--quiet", "--all", "-m", tag], check=True)
-        subprocess.run([*GIT, "tag", tag], check=True)
-    for head in ("half", "same"):
-        verbs.compare("base", head, "project/fit.toml", seeds=2)
-    return ["project"]
-
-
-FORM_PAGE = """<!doctype html>
-<title>Sign up</title>
-<!-- The scrollbar covers this button, so 0.9.0 does not list it. -->
-<div style="height: 40px; overflow: scroll">
-  <button style="height: 14px; margin-top: 26px">Help</button>
-</div>
-<form>
-  <label>Name <input name="name" value="Guest"></label>
-  <label>Volume <input name="volume" type="range" value="30"></label>
-  <div role="slider" tabindex="0" aria-label="Price" aria-valuenow="5">5</div>
-  <label>Plan <select name="plan"><option>free<option>basic<option>gold</select></label>
-  <button>Save</button>
-</form>
-"""
-FORM_AGENT = '''"""A tiny web agent that types, selects and clicks."""
-
-import os
+VLM_AGENT = '''"""A tiny VLM agent: behavior cloning, then reinforcement learning."""
 
 from jaxlab.config import AdamW, Checkpoint
-from jaxlab.rl.config import Cloning, Curation, ElementPolicy, Envs, Objective
-from jaxlab.rl.config import RLRun, Rollout
-from jaxlab.rl.envs import WebAppEnv, WebProblem
-
-NAMES = "Ada Bo Cyrus Dara Emil Fay Gus Hana".split()
-
-
-def reset(task, rng):
-    """Returns the problem of saving a random name and plan."""
-    name = rng.choice(NAMES)
-    plan = rng.choice(["basic", "gold"])
-    return WebProblem(
-        f'Sign up "{name}" for {plan}',
-        f"location.search === '?name={name}&volume=30&plan={plan}'",
-        [("type", "Name", name), ("select", "Plan", plan), ("click", "Save")],
-    )
-
-
-def make():
-    """Returns the environment."""
-    return WebAppEnv(os.environ["FORM_URL"], reset, size=(200, 240), exclusive=False)
+from jaxlab.rl.config import Cloning, Curation, Envs, RLRun, Rollout, VLMPolicy
 
 
 def config() -> RLRun:
     """Returns the config."""
-    optimizer = AdamW(lr=5e-3, weight_decay=0.0)
     return RLRun(
-        out="runs/form",
+        out="runs/vlm",
         steps=2,
         groups=2,
-        policy=ElementPolicy(text_encoder=None, hidden_size=8),
-        cloning=Cloning(updates=300, batch_size=32, episodes=8, optimizer=optimizer),
-        envs=Envs(
-            id="signup:make",
-            tasks=("save",),
-            hosts=1,
-            slots=1,
-            max_steps=6,
-            screenshots="none",
-            max_actions=12,
+        policy=VLMPolicy(
+            max_new_tokens=8,
+            layers=1,
+            width=16,
+            heads=1,
+            vision_layers=1,
+            vision_width=8,
+            vision_heads=1,
+            micro_batch_size=8,
         ),
-        rollout=Rollout(workers=1, buckets=(1,)),
-        curation=Curation(n_max=2, per_task=4, keep_uninformative=True),
-        objective=Objective(beta=0.0, replay=4),
-        optimizer=AdamW(lr=1e-4, schedule="constant", warmup=1),
+        cloning=Cloning(updates=20, batch_size=8, episodes=8),
+        envs=Envs(tasks=("color", "enter"), hosts=1, slots=2, max_steps=4),
+        rollout=Rollout(workers=1, buckets=(2,)),
+        curation=Curation(n_max=2, per_task=2, keep_uninformative=True),
+        optimizer=AdamW(lr=1e-3, schedule="constant", warmup=1),
         checkpoint=Checkpoint(every=2, keep_last=1),
         loggers=("jsonl",),
         monitor=False,
@@ -453,30 +385,23 @@ def config() -> RLRun:
 '''
 
 
-def write_web_agent() -> list[str]:
-    """Writes a form, and an RL run on it with an experience pool and replay."""
-    Path("form").mkdir()
-    Path("form/index.html").write_text(FORM_PAGE)
-    Path("signup.py").write_text(FORM_AGENT)
-    with read_samples.serve_folder("form") as url:
-        assert start("-m", "jaxlab", "train", "signup.py", FORM_URL=url).wait() == 0
-    return ["form", "signup.py", "runs/form"]
+def write_vlm() -> list[str]:
+    """Writes the RL run of a vision-language model, with an experience pool."""
+    Path("vlm.py").write_text(VLM_AGENT)
+    run("-m", "jaxlab", "train", "vlm.py")
+    return ["runs/vlm"]
 
 
 WRITERS = {
     "finetune": write_finetune,
-    "lora": write_lora,
-    "utf16": write_utf16,
-    "semicolons": write_semicolons,
-    "duplicates": write_duplicates,
-    **{x: functools.partial(write_replicas, x) for x in read_samples.REPLICA_FLAGS},
-    "loops": write_loops,
+    "dpo": write_dpo,
+    "experts": write_experts,
+    "gossip": write_gossip,
     "island": write_island,
     "health": write_restarting_job,
     "tries": write_tries,
     "agents_study": write_agents_study,
-    "comparisons": write_comparisons,
-    "form": write_web_agent,
+    "vlm": write_vlm,
 }
 """By sample name; each returns the paths to archive."""
 
