@@ -160,7 +160,10 @@ def trace_sampling(model, mesh, rows=4, slots=1001):
         lambda path, x: x.update(dtype=generate.choose_param_dtype(path, model.dtype)),
         gpt.param_shapes(model),
     )
-    cache = jax.eval_shape(lambda: kv_cache.empty_sampling_cache(model, rows, slots))
+    with aot.trace_for(mesh):
+        cache = jax.eval_shape(
+            lambda: kv_cache.empty_sampling_cache(model, rows, slots)
+        )
     key = jax.eval_shape(lambda: jax.random.key(0))
     ids = [jax.ShapeDtypeStruct(x, jnp.int32) for x in [(rows, 33), (), (rows,)]]
     params, cache, key, (chunk, start, token) = abstract(

@@ -11,7 +11,7 @@ import pytest
 from jaxlab.config import MeshShape
 from jaxlab.data import PrefixTree
 from jaxlab.models import kernels
-from jaxlab.models.kernels import Mask, cudnn, mosaic, plain
+from jaxlab.models.kernels import Mask, cudnn, mosaic, plain, verification
 from jaxlab.parallel import make_mesh
 from tests.support.cases import slow_after
 
@@ -188,6 +188,16 @@ def test_tokamax_gets_the_same_mask_and_cap(kind):
     qkv, mask, dense = draw_case(kind, 11, window=3)
     attend = partial(mosaic.attend, implementation="xla")
     check(attend, [x.astype(jnp.bfloat16) for x in qkv], mask, dense, 2.0, 0.03)
+
+
+@pytest.mark.slow
+@pytest.mark.requires("tokamax")
+def test_padding_for_the_grouped_matmul_changes_nothing():
+    x, w = verification.draw_normal(jnp.bfloat16, (13, 8), (3, 8, 16))
+    kernel = partial(mosaic.multiply_groups, implementation="xla")
+    sizes = np.array([4, 9, 0], np.int32)
+    comparison = verification.Comparison(kernel, jax.lax.ragged_dot, (x, w), sizes)
+    assert verification.measure_error(comparison) < 0.01
 
 
 @pytest.mark.slow

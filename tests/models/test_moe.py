@@ -94,7 +94,7 @@ def test_independent_replicas_match_one_device():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("width, tokens", [(128, 167), campaign(192, 1)])
+@pytest.mark.parametrize("width, tokens", [(128, 167), campaign(192, 3)])
 def test_selected_matmul_matches_float32_experts(width, tokens):
     """Under `make test-device`, this runs the GPU's grouped matmul."""
     model = config.GPT(width=width, mlp=256, experts=6).resolved(64)

@@ -32,7 +32,8 @@ def find_kernel(
 
     `is_sharded_evenly` is the result of `per_device.shards_evenly`.
     """
-    if get_target_platform() != "gpu":
+    # The kernel transposes all matrices, so fewer rows read less by gathering theirs.
+    if get_target_platform() != "gpu" or rows < matrices[0].shape[0]:
         return None
     obstacle = "no mesh divides the batch evenly among the devices"
     if is_sharded_evenly or per_device.is_one_device():

@@ -14,6 +14,8 @@ from jax import Array
 
 from jaxlab.models.kernels.masks import Mask, merge_segments
 
+ROW_MULTIPLE = 64
+"""The grouped matmul reads its rows in whole tiles."""
 UNTUNED_WARNINGS = ("Autotuning cache miss", "Falling back to heuristics config")
 """tokamax logs these, at a page each, for every shape that it has not tuned."""
 
@@ -50,12 +52,21 @@ def attend(
     )
 
 
-def multiply_groups(x_rd: Array, w_ndf: Array, sizes_n: Array) -> Array:
+def multiply_groups(
+    x_rd: Array, w_ndf: Array, sizes_n: Array, implementation: str = "mosaic_gpu"
+) -> Array:
     """Computes `jax.lax.ragged_dot`, with each row multiplied by one matrix only."""
     _require_bfloat16(x_rd)
-    return _import_tokamax().ragged_dot(
-        x_rd, w_ndf, sizes_n, precision="default", implementation="mosaic_gpu"
+    rows = len(x_rd)
+    padding = -rows % ROW_MULTIPLE
+    y_rf = _import_tokamax().ragged_dot(
+        jnp.pad(x_rd, ((0, padding), (0, 0))),
+        w_ndf,
+        sizes_n.at[-1].add(padding),
+        precision="default",
+        implementation=implementation,
     )
+    return y_rf[:rows]
 
 
 def _require_bfloat16(x: Array) -> None:
