@@ -87,6 +87,7 @@ nav:
           - Fine-tuning options: reference/finetuning.md
           - Hugging Face import and export: reference/huggingface.md
           - Parallelism: reference/sharding.md
+          - Kernels: reference/kernels.md
           - Buckets: reference/buckets.md
           - Checkpoint details: reference/checkpoints.md
           - Metrics: reference/metrics.md

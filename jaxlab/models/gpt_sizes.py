@@ -101,8 +101,8 @@ class GPTSizes(AutoFields):
     """scan over the layers: compiles faster, but runs slower on a CPU"""
     remat: Literal["none", "block", "dots"] = auto("none")
     """rematerialization (activation checkpointing), to save memory: none, block
-    (recomputes entire blocks) or dots (saves only matmul outputs); unless you set it,
-    it grows until the step fits the accelerator
+    (recomputes entire blocks) or dots (saves only the outputs of matmuls and of fused
+    attention); unless you set it, it grows until the step fits the accelerator
     """
     dtype: Literal["float32", "bfloat16"] = auto("float32")
     """compute dtype (bfloat16: mixed precision); parameters are always float32;
