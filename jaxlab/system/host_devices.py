@@ -85,7 +85,7 @@ def make_slot_env(
         env["CUDA_VISIBLE_DEVICES"] = own
         first = 0
     ids = ",".join(map(str, range(first, first + count)))
-    return env | {"JAX_LOCAL_DEVICE_IDS": ids, "JAX_CUDA_VISIBLE_DEVICES": ids}
+    return env | {"JAX_LOCAL_DEVICE_IDS": ids}
 
 
 def describe_division(gpus: tuple[str, ...], slots: int) -> str:

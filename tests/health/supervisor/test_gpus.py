@@ -4,6 +4,7 @@ import os
 import subprocess
 import sys
 
+import jax
 import pytest
 
 from jaxlab.health import protocol
@@ -41,19 +42,28 @@ def test_single_process_sees_the_gpus_of_its_slot():
         ([1], {}, "5", True),
         (None, {"JAX_LOCAL_DEVICE_IDS": "0"}, "5", True),
         (None, {"CUDA_VISIBLE_DEVICES": "0"}, "5", True),
-        (None, {"JAX_CUDA_VISIBLE_DEVICES": "0"}, "54", True),
     ],
 )
 def test_own_choice_holds_within_the_slot(
     monkeypatch, capsys, ids, changes, expected, warns
 ):
     env = {"CUDA_VISIBLE_DEVICES": ",".join(GPUS)} | make_slot_env(GPUS, 1, 4, 4)
-    monkeypatch.setattr(hook, "INITIAL_DEVICE_IDS", env["JAX_CUDA_VISIBLE_DEVICES"])
     for name, value in (env | changes).items():
         monkeypatch.setenv(name, value)
-    ids = hook.confine_to_slot(ids, os.environ["JAX_CUDA_VISIBLE_DEVICES"])
+    ids = hook.confine_to_slot(ids, jax.config.values["jax_cuda_visible_devices"])
     visible = os.environ["CUDA_VISIBLE_DEVICES"].split(",")
     assert "".join(visible[i] for i in ids or ()) == expected
+    assert ("cannot share a GPU" in capsys.readouterr().err) == warns
+
+
+@pytest.mark.parametrize(("configured", "warns"), [("2,3", False), ("0", True)])
+def test_own_option_of_jax_gives_way_to_the_slot(
+    monkeypatch, capsys, configured, warns
+):
+    env = {"CUDA_VISIBLE_DEVICES": ",".join(GPUS)} | make_slot_env(GPUS, 1, 4, 4)
+    for name, value in env.items():
+        monkeypatch.setenv(name, value)
+    assert hook.confine_to_slot(None, configured) == [2, 3]
     assert ("cannot share a GPU" in capsys.readouterr().err) == warns
 
 

@@ -59,7 +59,6 @@ STANDBY_ENV = "JAXLAB_HEALTH_STANDBY"
 """Variable that is set under `--standby`; see `jaxlab_standby.py`."""
 SLOT_GPUS_ENV = "JAXLAB_HEALTH_GPUS"
 """Variable with the slot's GPUs, if the host's GPUs are divided among slots."""
-INITIAL_DEVICE_IDS = os.environ.get("JAX_CUDA_VISIBLE_DEVICES")
 YAMA_SCOPE = "/proc/sys/kernel/yama/ptrace_scope"
 PR_SET_PTRACER = 0x59616D61
 DISTRIBUTED = "jax._src.distributed"
@@ -352,6 +351,7 @@ def confine_to_slot(ids: Any, configured: str) -> Any:
     Args:
         ids: the program's `local_device_ids`.
         configured: JAX's option `jax_cuda_visible_devices`, which the ids overwrite.
+            It is "all" unless the program sets it, since no variable does.
     """
     own = split_entries(os.environ[SLOT_GPUS_ENV])
     if "CUDA_VISIBLE_DEVICES" in os.environ:
@@ -369,7 +369,7 @@ def confine_to_slot(ids: Any, configured: str) -> Any:
     requested = [int(i) for i in ids] or list(range(len(visible)))
     allowed = [i for i, gpu in enumerate(visible) if gpu in own]
     if set(requested) <= set(allowed):
-        if configured not in (INITIAL_DEVICE_IDS, ",".join(map(str, requested))):
+        if configured not in ("all", ",".join(map(str, requested))):
             gpus = [visible[i] for i in requested]
             warn_of_gpus(f"jax_cuda_visible_devices={configured}", gpus)
         return requested
