@@ -50,6 +50,7 @@ def config() -> Run:
         steps=500,
         batch_size=auto(8),
         seq_len=auto(512),
+        # "dots" holds on a CPU or an island; the fit starts from "none".
         model=GPT(dtype=auto("bfloat16"), remat=auto("dots")),
         data=Data(corpus="stdlib", tokenizer="init", isolate_documents=True),
         optimizer=AdamW(

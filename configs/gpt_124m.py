@@ -28,7 +28,7 @@ def config() -> Run:
             tied=False,
             qk_norm=True,
             dtype=auto("bfloat16"),
-            remat=auto("dots"),
+            remat=auto("dots"),  # on a CPU or an island; the fit starts from "none"
         ),
         data=Data(corpus="pydocs", tokenizer="bpe:32768"),
         optimizer=AdamW(lr=1e-3, warmup=1000, schedule="wsd", end_factor=0.0),

@@ -30,7 +30,7 @@ def config() -> Run:
             qk_norm=True,
             dtype=auto("bfloat16"),
             scan=True,
-            remat=auto("block"),
+            remat=auto("block"),  # on a CPU or an island; the fit starts from "none"
         ),
         data=Data(corpus="linuxdocs", tokenizer="bpe:32768"),
         optimizer=AdamW(lr=4e-4, warmup=2000, schedule="wsd", end_factor=0.0),

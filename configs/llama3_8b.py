@@ -31,7 +31,7 @@ def config() -> Run:
             rope_theta=500_000.0,
             dtype=auto("bfloat16"),
             scan=True,
-            remat=auto("block"),
+            remat=auto("block"),  # on a CPU or an island; the fit starts from "none"
         ),
         data=Data(corpus="linuxdocs", tokenizer="bpe:32768"),
         optimizer=AdamW(lr=3e-4, warmup=2000),

@@ -8,6 +8,8 @@ These are the private names, and what happens if a release lacks them:
   CPU job. Without them, all but process 0 compile again after a restart.
 - `num_available_tpu_chips_and_device_id` finds a TPU without libtpu. Without it, there
   is no warning about an unused TPU.
+- `generate_pjrt_gpu_plugin_options` gives the settings of the GPU's allocator. Without
+  it, a dry run assumes that JAX takes three quarters of a GPU.
 """
 
 import contextlib
@@ -145,3 +147,9 @@ def count_local_tpus() -> int:
     """Counts the TPUs on this host's PCI bus, without libtpu; 0 if JAX cannot."""
     scan = find_private("jax._src.hardware_utils:num_available_tpu_chips_and_device_id")
     return 0 if scan is None else scan()[0]
+
+
+def read_gpu_client_options() -> dict[str, Any]:
+    """Returns the options that JAX derives from its variables for a GPU client."""
+    generate = find_private("jaxlib.xla_client:generate_pjrt_gpu_plugin_options")
+    return dict(generate()) if generate else {}

@@ -27,6 +27,7 @@ from jaxlab.overlap import _compat as overlap_compat
 from jaxlab.parallel import _compat as parallel_compat
 from jaxlab.system import coordination
 from jaxlab.system.private_names import find_private
+from jaxlab.training.fit import gpu_memory
 from tests.support import ROOT
 
 OTHER_HOMES = (
@@ -134,6 +135,11 @@ jax.jit(mapped)(np.ones((8, 4), np.float32))
 @pytest.mark.slow
 def test_collective_matmuls_and_optax_transforms_use_no_private_name():
     subprocess.run([sys.executable, "-c", PUBLIC_ONLY], cwd=ROOT, check=True)
+
+
+@without("jaxlib.xla_client:generate_pjrt_gpu_plugin_options")
+def test_dry_run_assumes_three_quarters_of_a_gpu():
+    assert gpu_memory.read_pool_fraction() == 0.75
 
 
 @jax.shard_map(in_specs=(P("tp"), P()), out_specs=P(None, "tp"))

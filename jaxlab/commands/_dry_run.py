@@ -2,7 +2,6 @@
 
 import logging
 import math
-import os
 from collections.abc import Iterator
 from functools import partial
 from typing import Any, NamedTuple
@@ -12,22 +11,18 @@ from jax.sharding import Mesh
 from jaxlab import config
 from jaxlab.commands.overlap import open_mesh, vocab_size
 from jaxlab.core.state import device_bytes
-from jaxlab.errors import ConfigError
+from jaxlab.errors import ConfigError, UserError
 from jaxlab.overlap.analysis import aot
 from jaxlab.parallel.mesh_config import count_devices
 from jaxlab.system import logs
 from jaxlab.training import elastic, run_info
-from jaxlab.training.fit import search
+from jaxlab.training.fit import gpu_memory, search
 from jaxlab.training.fit.footprint import format_gib, measure_loading, measure_step
 from jaxlab.training.inputs import resolve_init
 from jaxlab.training.loop.progress import log_while_busy
 from jaxlab.training.program import build_valid_program
 
 logger = logs.get_logger(__name__)
-
-FRACTION_VARIABLES = ("XLA_CLIENT_MEM_FRACTION", "XLA_PYTHON_CLIENT_MEM_FRACTION")
-DEFAULT_FRACTION = 0.75
-"""The fraction of a GPU's memory that JAX allocates unless one of them is set."""
 
 
 class Prediction(NamedTuple):
@@ -58,7 +53,7 @@ def predict(run: config.Run, target: str) -> Prediction:
         mesh = Mesh(grid, tuple(shape.axes()), axis_types=mesh.axis_types)
     gpu = aot.find_gpu(target)
     # The TPU compiler enforces its limit itself.
-    limit = gpu.memory_gib * 2**30 * _read_fraction() if gpu else math.inf
+    limit = predict_limit(run, gpu, mesh.size) if gpu else math.inf
     run = resolve_init(run)
     build = partial(build_valid_program, vocab=vocab_size(run), mesh=mesh)
 
@@ -73,15 +68,16 @@ def predict(run: config.Run, target: str) -> Prediction:
     return Prediction(fit, measure_loading(fit.program, compile_fn))
 
 
-def _read_fraction() -> float:
-    for name in filter(os.environ.get, FRACTION_VARIABLES):
-        try:
-            return float(os.environ[name])
-        except ValueError:
-            raise ConfigError(
-                f"{name} is {os.environ[name]!r}, and must be a fraction such as 0.9"
-            ) from None
-    return DEFAULT_FRACTION
+def predict_limit(run: config.Run, gpu: aot.GPUSpec, devices: int) -> float:
+    """Returns what `read_memory_limit` would, in a job of so many GPUs."""
+    fraction = _read_pool_fraction(run)
+    pool_bytes = fraction * gpu.memory_gib * 2**30
+    return gpu_memory.count_usable_bytes(pool_bytes, fraction, devices)
+
+
+def _read_pool_fraction(run: config.Run) -> float:
+    # An island allocates on demand; see `share_gpu_memory`.
+    return gpu_memory.read_pool_fraction(preallocates=run.island is None)
 
 
 def list_memory(prediction: Prediction) -> dict[str, int | float]:
@@ -116,23 +112,24 @@ def format_prediction(prediction: Prediction, target: str) -> Iterator[str]:
     for purpose, size in list_memory(prediction).items():
         if size:
             yield f"{size / 2**30:16.2f} GiB  {purpose}"
-    remedies = search.suggest_remedies(run)
     budget = "the device's memory"
     if gpu := aot.find_gpu(target):
         budget = format_gib(fit.budget)
+        reserved = format_gib(gpu_memory.count_reserved_bytes(mesh.size))
         yield (
-            f"budget    {budget}: JAX takes {_read_fraction():.0%} of "
-            f"{gpu.memory_gib:g} GiB ({FRACTION_VARIABLES[1]}), and "
-            f"{search.HEADROOM:.0%} of that stays free"
+            f"budget    {budget}: JAX may take {_read_pool_fraction(run):.0%} of "
+            f"{gpu.memory_gib:g} GiB, but must leave {reserved} to CUDA and NCCL; "
+            f"{search.HEADROOM:.0%} of its part stays free"
         )
-    if prediction.fits:
-        yield f"result    fits in {budget}"
-    else:
-        yield f"result    does not fit in {budget}; {remedies}"
+    yield f"result    {'fits' if prediction.fits else 'does not fit'} in {budget}"
 
 
 def report(run: object, target: str) -> None:
-    """Prints the prediction; progress goes to stderr."""
+    """Prints the prediction; progress goes to stderr.
+
+    Raises:
+        UserError: the run does not fit, or `predict` fails.
+    """
     if not isinstance(run, config.Run):
         raise ConfigError(
             f"--target needs the config of a language model, not {type(run).__name__}"
@@ -143,3 +140,6 @@ def report(run: object, target: str) -> None:
     ):
         prediction = predict(run, target)
     print("\n".join(format_prediction(prediction, target)))
+    if not prediction.fits:
+        remedies = search.suggest_remedies(prediction.fit.program.run)
+        raise UserError(f"the run does not fit {target}; {remedies}")

@@ -22,7 +22,6 @@ from jaxlab import config
 from jaxlab.errors import ConfigError, UserError, suggest_name
 from jaxlab.system import logs
 from jaxlab.system.flags import ArgumentParser, program_name
-from jaxlab.training.inputs import checks
 
 if TYPE_CHECKING:
     from jaxlab.data import Batch
@@ -110,6 +109,7 @@ def make_random_batch(program: "Program") -> "Batch":
 def build_step(baseline: "Program", mode: Any) -> Any:
     """Returns the jitted train step of a mode, or raises RejectedError."""
     from jaxlab.overlap.tuning.consensus import RejectedError
+    from jaxlab.training.inputs import checks
     from jaxlab.training.program import build_program
 
     if mode == baseline.overlap_mode:

@@ -25,7 +25,6 @@ from jaxlab.commands import _overlap_tune
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.parallel import mesh_config
 from jaxlab.system.flags import parse_options, program_name
-from jaxlab.training.inputs import resolve_init
 
 if TYPE_CHECKING:
     import jax
@@ -345,6 +344,7 @@ def main(arguments: list[str]) -> None:
     import jax
 
     from jaxlab.overlap.analysis import aot
+    from jaxlab.training.inputs import resolve_init
 
     # The report identifies collectives by their stacks, even if a job turns those off.
     jax.config.update("jax_traceback_in_locations_limit", STACK_FRAMES)

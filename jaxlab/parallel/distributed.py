@@ -107,7 +107,9 @@ def find_unused_accelerator() -> str | None:
         return None
     if glob.glob("/dev/nvidia[0-9]*") or glob.glob("/usr/lib/wsl/lib/libcuda.so*"):
         kind = "an NVIDIA GPU"
-        extra = "'.[gpu]' ('.[cuda12]' with a driver before 580)"
+        # CUDA 13 has dropped the GPUs before Turing. After 0.12.2, JAX's wheels for
+        # CUDA 12 reject those after it.
+        extra = "'.[gpu]' (needs driver 580; for a T4, V100 or older GPU, '.[cuda12]')"
     elif count_local_tpus():
         kind = "a TPU"
         extra = "'.[tpu]'"

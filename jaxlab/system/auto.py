@@ -43,9 +43,10 @@ def auto(value: int | float | str) -> Any:
 
     A fine-tune takes its length from its conversations. On an accelerator, the trainer
     replaces the others if the device lacks the dtype, or if the step does not fit into
-    its memory. The defaults of these fields are marked. A marked learning rate is
-    divided by ten for preference pairs, and a marked `batch_size` shrinks as packed
-    rows share prefixes.
+    its memory. There it tries `remat="none"` first, so a marked `remat` is the policy
+    for a CPU and for islands. The defaults of these fields are marked. A marked
+    learning rate is divided by ten for preference pairs, and a marked `batch_size`
+    shrinks as packed rows share prefixes.
 
     Examples:
         >>> from jaxlab import config

@@ -65,6 +65,7 @@ GPUS = {
     "a100-40gb": GPUSpec("NVIDIA A100-SXM4-40GB", (8, 0), 40, 1555, 108, 2048, 163, 12),
     "a100": GPUSpec("NVIDIA A100-SXM4-80GB", (8, 0), 80, 2039, 108, 2048, 163, 12),
     "h100": GPUSpec("NVIDIA H100 80GB HBM3", (9, 0), 80, 3352.32, 132, 2048, 227, 18),
+    "h200": GPUSpec("NVIDIA H200", (9, 0), 139.7, 4800, 132, 2048, 227, 18),
 }
 
 
@@ -83,7 +84,7 @@ def target_mesh(target: str, axes: dict[str, int]) -> Mesh:
     Args:
         target: "tpu:v5e:2x4" (a libtpu topology; needs libtpu), "cuda:h100:8" (GPUs
             of one node; needs the CUDA PJRT plugin) or "cuda:h100:4x8" (four such
-            nodes). The GPUs are t4, l4, rtx4090, a100-40gb, a100 and h100.
+            nodes). The GPUs are t4, l4, rtx4090, a100-40gb, a100, h100 and h200.
         axes: axis sizes by name. Their product must be the number of devices.
 
     Raises:

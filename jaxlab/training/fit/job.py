@@ -12,7 +12,7 @@ from jaxlab.parallel.multihost import all_gather_text
 from jaxlab.strategies import overlap_choice
 from jaxlab.system import logs
 from jaxlab.training import elastic, resume
-from jaxlab.training.fit import search
+from jaxlab.training.fit import gpu_memory, search
 from jaxlab.training.fit.footprint import Footprint, format_gib, measure_step
 from jaxlab.training.inputs import checks
 from jaxlab.training.program import Program, assemble_program
@@ -42,7 +42,10 @@ def build_fitted_program(
         best, overlap_reason = _choose_overlap(plan)
         return assemble_program(plan, best)
 
-    program = build(run) if limit is None else _fit(run, tokens, mesh, limit, build)
+    if limit is None:
+        program = build(run)
+    else:
+        program = _fit(run, tokens, mesh, limit, build, resumes=previous is not None)
     if mesh.size < jax.device_count():
         idle = elastic.describe_idle_devices(run, mesh.size, jax.device_count())
         logger.warning(f"warning: {idle}")
@@ -74,6 +77,7 @@ def _fit(
     mesh: Mesh,
     limit: float,
     build: Callable[[config.Run], Program],
+    resumes: bool,
 ) -> Program:
     """Fits the step to `limit` bytes a device; only warns if none fits."""
 
@@ -81,7 +85,8 @@ def _fit(
         footprint = measure_step(program, tokens=tokens)
         return footprint._replace(temporary=max(_all_gather(footprint.temporary)))
 
-    fit = search.fit_program(run, mesh, min(_all_gather(limit)), build, measure)
+    smallest = min(_all_gather(limit))
+    fit = search.fit_program(run, mesh, smallest, build, measure, resumes)
     for line in search.format_fit(fit):
         logger.info(line)
     usage = f"{format_gib(fit.footprint.peak)} of {format_gib(fit.budget)} a device"
@@ -99,9 +104,12 @@ def read_memory_limit() -> float | None:
     if devices[0].platform == "cpu":
         return None
     # An allocator without a pool has no statistics.
-    return float(
-        min((x.memory_stats() or {}).get("bytes_limit") or math.inf for x in devices)
-    )
+    pools = [(x.memory_stats() or {}).get("bytes_limit") or math.inf for x in devices]
+    pool_bytes = float(min(pools))
+    if devices[0].platform != "gpu":
+        return pool_bytes
+    fraction = gpu_memory.read_pool_fraction()
+    return gpu_memory.count_usable_bytes(pool_bytes, fraction, jax.device_count())
 
 
 def _all_gather(value: float) -> list[float]:

@@ -1,7 +1,8 @@
 """Chooses the settings that the user has left open; see `config.auto`.
 
 The dtype follows from the device. Then the step is compiled with smaller micro-batches
-and more rematerialization until it fits. The global batch never changes.
+and more rematerialization until it fits. The global batch never changes. The policy
+`dots` repeats only elementwise work, whereas `block` repeats the forward pass.
 """
 
 import math
@@ -43,6 +44,12 @@ class Fit(NamedTuple):
         return self.footprint.peak < self.budget  # either may be infinite
 
 
+def _can_choose(run: config.Run, field: str) -> bool:
+    """Returns whether a field of the model is open; islands must agree on them all."""
+    is_gpt = isinstance(run.model, config.GPT)
+    return is_gpt and run.island is None and is_auto(run.model, field)
+
+
 def keep_choice(run: config.Run, previous: config.Run, on_cpu: bool) -> config.Run:
     """Gives a resumed run the automatic settings that were chosen at its last start.
 
@@ -64,45 +71,55 @@ def keep_choice(run: config.Run, previous: config.Run, on_cpu: bool) -> config.R
     return _with_accumulate(run, previous.grad_accum_steps)
 
 
-def list_candidates(run: config.Run, mesh: Mesh) -> Iterator[config.Run]:
-    """Yields the run's variants for a mesh, from the fastest to the smallest."""
+def list_candidates(
+    run: config.Run, mesh: Mesh, resumes: bool = False
+) -> Iterator[config.Run]:
+    """Yields the run's variants for a mesh, from the fastest to the smallest.
+
+    An open `remat` starts from "none", or if the run `resumes`, from its value. The
+    value in a new run's config thus holds only where nothing is fitted, as on a CPU.
+    """
     model = run.model
     if not isinstance(model, config.GPT):  # its sequences may interact
         yield run
         return
-    remats = ()
-    if run.island is None:  # islands on other devices must have the same model config
-        if is_auto(model, "dtype"):
-            run = _with_model(run, dtype=choose_dtype(mesh.devices.flat[0]))
-        if is_auto(model, "remat"):
-            remats = REMAT_ORDER[REMAT_ORDER.index(model.remat) + 1 :]
-    sequences = max(
-        run.batch_size // math.prod(mesh.shape[x] for x in RULES["batch"]), 1
-    )
+    if _can_choose(run, "dtype"):
+        run = _with_model(run, dtype=choose_dtype(mesh.devices.flat[0]))
+    remats = [model.remat]
+    if _can_choose(run, "remat"):
+        first = REMAT_ORDER.index(model.remat) if resumes else 0
+        remats = [auto(remat) for remat in REMAT_ORDER[first:]]
+    shards = math.prod(mesh.shape[x] for x in RULES["batch"])
+    sequences = max(run.batch_size // shards, 1)
     counts = [run.grad_accum_steps]
     if is_auto(run, "grad_accum_steps") and run.grad_accum_steps > 0:
-        counts = _list_accumulations(run.grad_accum_steps, sequences)
+        counts = _list_accumulations(run.grad_accum_steps, sequences, run.seq_len)
     tokens = sequences * run.seq_len
-    efficient = counts[:1] + [n for n in counts[1:] if tokens >= n * EFFICIENT_TOKENS]
-    yield from (_with_accumulate(run, n) for n in efficient)
+    # The micro-batches on either side of EFFICIENT_TOKENS, which may be the same one.
+    above = max([counts[0], *(n for n in counts if tokens >= n * EFFICIENT_TOKENS)])
+    below = min([counts[-1], *(n for n in counts if tokens <= n * EFFICIENT_TOKENS)])
     for remat in remats:
-        run = _with_model(run, remat=remat)
-        yield _with_accumulate(run, efficient[-1])
-    yield from (_with_accumulate(run, n) for n in counts[len(efficient) :])
+        fewest = counts[0] if remat == remats[0] else above
+        most = counts[-1] if remat == remats[-1] else below
+        variant = _with_model(run, remat=remat)
+        yield from (_with_accumulate(variant, n) for n in counts if fewest <= n <= most)
 
 
-def _list_accumulations(preferred: int, sequences: int) -> list[int]:
+def _list_accumulations(preferred: int, sequences: int, length: int) -> list[int]:
     """Lists the numbers of micro-batches to try for a device's batch of `sequences`.
 
     They are divisors of `sequences`, from `preferred` upwards, and each is at least
-    twice the one before. The last is always `sequences` itself. For example,
-    `preferred` 1 and 12 sequences give [1, 2, 4, 12].
+    twice the one before. Two are never left out: the first with a micro-batch of at
+    most `EFFICIENT_TOKENS`, and `sequences` itself. For example, `preferred` 1 and 12
+    sequences of 2,048 tokens give [1, 2, 4, 6, 12].
     """
+    divisors = [n for n in range(preferred, sequences) if sequences % n == 0]
     counts: list[int] = []
-    for n in range(preferred, sequences):
-        if sequences % n == 0 and (not counts or n >= 2 * counts[-1]):
+    for n in divisors:
+        if not counts or n >= 2 * counts[-1]:
             counts.append(n)
-    return [*counts, sequences]
+    small = [n for n in divisors if sequences * length <= n * EFFICIENT_TOKENS]
+    return sorted({*counts, *small[:1], sequences})
 
 
 def _with_model(run: config.Run, **fields: Any) -> config.Run:
@@ -123,6 +140,7 @@ def fit_program(
     limit: float,
     build: Callable[[config.Run], Program],
     measure: Callable[[Program], Footprint],
+    resumes: bool = False,
 ) -> Fit:
     """Returns the first of `list_candidates` that fits, or else the last.
 
@@ -132,9 +150,10 @@ def fit_program(
         limit: the bytes that JAX may allocate on a device.
         build: builds a candidate's program.
         measure: compiles it; must return the same on all processes.
+        resumes: whether `run` has the choices of an earlier start; see `keep_choice`.
     """
     budget = (1 - HEADROOM) * limit
-    candidates = list(list_candidates(run, mesh))
+    candidates = list(list_candidates(run, mesh, resumes))
     fit = None
     for candidate in candidates:
         if fit and candidate is not candidates[-1] and _is_too_large(candidate, fit):

@@ -14,6 +14,7 @@ from jaxlab import config, data
 from jaxlab.cli import run_command
 from jaxlab.commands import _dry_run
 from jaxlab.commands.overlap import open_mesh
+from jaxlab.errors import UserError
 from jaxlab.overlap.analysis import aot
 from jaxlab.system.package import shipped_configs
 from jaxlab.training.fit import footprint, search
@@ -137,6 +138,7 @@ def test_gossip_overlaps_with_matmuls_on_h100s():
 )
 def test_dry_run_fits_the_card(name, flags, kernel, tmp_path, capsys, monkeypatch):
     monkeypatch.setattr("jaxlab.commands.overlap.COMPILE_ONLY_ENV", {})
+    monkeypatch.setenv("XLA_CLIENT_MEM_FRACTION", "0.75")  # all that jax 0.11 takes
     arguments = [*gpu_memory.make_arguments(name, tmp_path), *flags.split()]
     target = ["--dry-run", "--target", gpu_memory.TARGETS[name]]
     run_command(["train", *arguments, *target, "--out", str(tmp_path / "run")])
@@ -147,6 +149,17 @@ def test_dry_run_fits_the_card(name, flags, kernel, tmp_path, capsys, monkeypatc
     assert len(peaks) == 2
     assert 6 < max(peaks) < 0.75 * aot.find_gpu(target[-1]).memory_gib
     assert not (tmp_path / "run").exists()
+
+
+def test_dry_run_that_does_not_fit_fails(capsys, monkeypatch):
+    monkeypatch.setattr("jaxlab.commands.overlap.COMPILE_ONLY_ENV", {})
+    monkeypatch.setenv("XLA_CLIENT_MEM_FRACTION", "0.000001")
+    flags = "gpt_tiny --model.layers 1 --batch-size 1 --seq-len 16 --model.remat none"
+    with pytest.raises(UserError, match="does not fit cuda:h200:1; try") as caught:
+        run_command(["train", *flags.split(), "--dry-run", "--target", "cuda:h200:1"])
+    assert caught.value.exit_code == 1
+    report = capsys.readouterr().out
+    assert "1 x NVIDIA H200" in report and "result    does not fit" in report
 
 
 @pytest.mark.seeds(0, stop=len(CARDS))
