@@ -16,6 +16,7 @@ from jaxlab.train import train
 from jaxlab.training.inputs.held_out import plan_evaluations
 from jaxlab.training.loop import evaluator
 from tests.support.runs import read_rows, tiny
+from tests.training.support.programs import tiny_blocks
 
 
 def read_curve(run, tag):
@@ -49,7 +50,7 @@ def test_any_run_gets_ten_points_for_a_tenth_of_its_work(seed):
 @pytest.mark.slow
 def test_training_loss_is_the_mean_since_the_last_point(tmp_path):
     losses = {}
-    run = tiny(tmp_path, steps=10, log_every=4)
+    run = tiny_blocks(tmp_path, steps=10, log_every=4)
     train(run, None, lambda step, _, x: losses.update({step: float(x["loss"].mean())}))
     spans = {1: [1], 4: [2, 3, 4], 8: [5, 6, 7, 8], 10: [9, 10]}
     means = {k: np.mean([losses[step] for step in span]) for k, span in spans.items()}
@@ -58,7 +59,7 @@ def test_training_loss_is_the_mean_since_the_last_point(tmp_path):
 
 @pytest.mark.slow
 def test_points_on_all_rows_equal_those_of_evaluations(tmp_path):
-    run = tiny(tmp_path, steps=100, evaluate=config.Evaluate(batches=1))
+    run = tiny_blocks(tmp_path, steps=100, evaluate=config.Evaluate(batches=1))
     run = dataclasses.replace(run, checkpoint=config.Checkpoint())
     explicit = dataclasses.replace(
         run, out=str(tmp_path / "explicit"), evaluate=config.Evaluate(10, batches=1)
@@ -72,7 +73,7 @@ def test_points_on_all_rows_equal_those_of_evaluations(tmp_path):
 
 @pytest.mark.slow
 def test_short_fine_tune_has_a_curve_and_ends_on_all_held_out_data(tmp_path):
-    base = tiny(tmp_path, steps=1, out=str(tmp_path / "base"))
+    base = tiny(tmp_path, out=str(tmp_path / "base"))
     train(base, None)
     evaluate = config.load("finetune_hf").evaluate
     run = tiny(tmp_path, steps=50, init=config.Init(base.out), evaluate=evaluate)
@@ -89,7 +90,7 @@ def test_point_that_ends_the_process_loses_no_work(tmp_path, monkeypatch):
     def die(*_):
         raise SystemExit
 
-    run = tiny(tmp_path, steps=12, evaluate=config.Evaluate())
+    run = tiny_blocks(tmp_path, steps=12, evaluate=config.Evaluate())
     run = dataclasses.replace(run, checkpoint=config.Checkpoint())
     steps = []
     with monkeypatch.context() as patch:
@@ -104,7 +105,9 @@ def test_point_that_ends_the_process_loses_no_work(tmp_path, monkeypatch):
 @pytest.mark.slow
 def test_first_point_may_share_its_step_with_a_snapshot(tmp_path):
     checkpoint = config.Checkpoint(snapshot_seconds=1e-6)
-    run = tiny(tmp_path, steps=7, evaluate=config.Evaluate(), checkpoint=checkpoint)
+    run = tiny_blocks(
+        tmp_path, steps=7, evaluate=config.Evaluate(), checkpoint=checkpoint
+    )
     lines = []
     train(run, lines.append)
     assert list(read_curve(run, "eval/quick_loss")) == [5]
@@ -113,7 +116,7 @@ def test_first_point_may_share_its_step_with_a_snapshot(tmp_path):
 
 @pytest.mark.slow
 def test_hparams_begin_with_batch_size_learning_rate_and_model_size(tmp_path):
-    run = tiny(tmp_path, steps=1)
+    run = tiny(tmp_path)
     train(run, None)
     contents = EventAccumulator(run.out).Reload().PluginTagToContent("hparams")
     content = contents[metadata.SESSION_START_INFO_TAG]

@@ -13,6 +13,7 @@ from jaxlab.training.inputs import resolve_init
 from jaxlab.training.program import build_program
 from tests.core.support.pair import Pair
 from tests.support.runs import tiny
+from tests.training.support.cells import Blocks
 
 MODEL = config.GPT(layers=2, width=16, heads=2, mlp=32, vocab=320, dtype="float32")
 TOKENIZER = byte_tokenizer()
@@ -30,6 +31,11 @@ def tiny_pair(tmp_path, **fields):
     """Returns a tiny run of `Pair`, whose compiled step is the same for any `steps`."""
     constant = config.AdamW(lr=1e-2, schedule="constant", warmup=0)
     return tiny(tmp_path, model=Pair(), optimizer=constant, **fields)
+
+
+def tiny_blocks(tmp_path, **fields):
+    """Returns `tiny_pair`'s run with `Blocks`, whose loss depends on every token."""
+    return dataclasses.replace(tiny_pair(tmp_path, **fields), model=Blocks())
 
 
 def store_run(program, step=1):
