@@ -38,7 +38,7 @@ def sort_slow_files_first(items):
     items.sort(key=lambda x: (-slow[x.path] / tests[x.path], x.path.name))
 
 
-@pytest.hookimpl(trylast=True)  # after `-m` and `-k`
+@pytest.hookimpl(tryfirst=True)  # before `-m slow` makes all files look alike
 def pytest_collection_modifyitems(config, items):
     omitted = set()
     if not config.getoption("campaigns"):
