@@ -117,6 +117,7 @@ def test_drawn_drifts_survive_restarts(tmp_path, caplog, seed):
             checkpoint.resume(tmp_path, make_state(0) | other)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", WARNED)
 @pytest.mark.seeds(0)
 def test_other_drifts_are_saved_with_one_warning(tmp_path, caplog, seed, name):

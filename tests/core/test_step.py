@@ -92,6 +92,7 @@ def test_accumulation_does_not_change_the_gradient(params, count):
     chex.assert_trees_all_close(accumulated, full_batch, rtol=2e-4, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_z_loss_changes_the_gradient_but_not_the_reported_loss(params):
     batch = make_batch(masked=0.0)
 
@@ -292,6 +293,7 @@ def test_eagerly_created_state_can_be_donated(params):
     assert state.step.is_deleted() and state.skipped.is_deleted()
 
 
+@pytest.mark.slow
 def test_ema_without_warmup_is_the_weighted_mean_of_the_weights(params):
     tx = optim.adamw(1e-2)
     state = init_state(params, tx, True)

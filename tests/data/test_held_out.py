@@ -93,6 +93,7 @@ def test_a_conversation_stays_with_its_continuation_under_any_system_prompt():
     assert {text.count(f"Order {n}?") for n in range(100)} == {0, 2}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prompts", [1, 3, 500])
 def test_the_split_ignores_the_order_the_files_and_the_format(prompts, monkeypatch):
     monkeypatch.setattr(splits, "SAMPLE_ROWS", 128)
@@ -168,6 +169,7 @@ def test_an_earlier_release_keeps_its_split_and_its_copies():
     assert tokens.meta["documents"] == {"train": 100, "eval": 9}
 
 
+@pytest.mark.slow
 def test_the_hashes_in_memory_do_not_grow_with_the_rows(monkeypatch):
     sizes = []
     sample_rows = splits.sample_rows

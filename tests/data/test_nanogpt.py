@@ -64,6 +64,7 @@ def test_earlier_run_and_file_without_a_vocabulary_keep_bytes():
     assert data.load("chars").tokenizer.fingerprint == as_bytes
 
 
+@pytest.mark.slow
 def test_any_alphabet_order_and_protocol_is_read():
     @given(
         alphabet=st.lists(st.characters(codec="utf-8"), min_size=1, unique=True),

@@ -104,6 +104,7 @@ def assert_shares_follow_the_work(world, hosts):
     assert kept.sum() > 0.9 * world.steps[fastest]
 
 
+@pytest.mark.slow
 def test_work_of_a_slow_island_counts_and_constants_stay():
     world = World([1.0, 0.25])
     world.run(200)
@@ -281,6 +282,7 @@ def has_met_a_stranger(island):
     return any("shares no lineage" in text for text in island.warnings)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restarts", [0, 4])
 def test_late_island_adopts_the_fine_tuning_of_a_resumed_one(restarts):
     world = FineTuning(300)
@@ -297,6 +299,7 @@ def test_late_island_adopts_the_fine_tuning_of_a_resumed_one(restarts):
     assert world.measure_loss(world.finish().params) < world.train_twin(300)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("steps", "overlap"), [(70, 3), (70, 6), (70, 10), (300, 6), (300, 14)]
 )
@@ -311,6 +314,7 @@ def test_newcomer_that_finishes_first_does_not_undo_the_training(steps, overlap)
     assert world.measure_loss(world.finish().params) < twin + MARGIN
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_lineage", [True, False])
 def test_resumed_group_is_no_worse_than_one_island(has_lineage):
     world = FineTuning(150)
@@ -326,7 +330,8 @@ def test_resumed_group_is_no_worse_than_one_island(has_lineage):
     assert losses == ([] if has_lineage else [True])
 
 
-@pytest.mark.parametrize("has_lineage", slow_after(1, [True, False]))
+@pytest.mark.slow
+@pytest.mark.parametrize("has_lineage", [True, False])
 def test_foreign_experiments_are_announced_and_never_averaged(has_lineage):
     """Both have started from the same weights, and their clocks are level."""
     world = FineTuning(150)

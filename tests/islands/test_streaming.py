@@ -219,6 +219,7 @@ def test_outdated_island_does_not_set_the_others_back(fault):
         assert not count(group, "rejected")
 
 
+@pytest.mark.slow
 def test_group_keeps_its_model_when_a_loop_returns_with_an_unknown_checkpoint():
     group = make_group(3)
     for host in 1, 2:

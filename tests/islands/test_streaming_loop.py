@@ -265,6 +265,7 @@ def test_first_to_finish_takes_the_model_of_a_peer_with_more_work(
     assert a.mean() > np.load(backup)["w"].mean() + 0.01
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_more_work", [True, False])
 def test_stored_final_model_replaces_only_one_with_less_work(
     tmp_path, monkeypatch, has_more_work

@@ -17,19 +17,22 @@ from jaxlab.optim.pairing import check_table, neighbor_table
 from jaxlab.overlap.analysis.hlo_collectives import collectives
 from tests.optim.support import gossip_reference
 from tests.optim.support.gossip_steps import apply_all, noise_then_rest, normal
-from tests.support.cases import campaign, each_value_once
+from tests.support.cases import campaign, each_value_once, slow_after
 
 
 @pytest.mark.parametrize(
     "bits, replicas, overlap, inner_steps",
-    [
-        (1, 4, True, 1),
-        (2, 5, False, 1),
-        (4, 1, True, 1),
-        (8, 18, True, 1),
-        (1, 4, False, 2),
-        (2, 5, False, 3),
-    ],
+    slow_after(
+        1,
+        [
+            (1, 4, True, 1),
+            (2, 5, False, 1),
+            (4, 1, True, 1),
+            (8, 18, True, 1),
+            (1, 4, False, 2),
+            (2, 5, False, 3),
+        ],
+    ),
 )
 def test_matches_the_reference(bits, replicas, overlap, inner_steps):
     settings = dict(bits=bits, momentum=0.8, direct=0.3, overlap=overlap)
@@ -43,6 +46,7 @@ def test_matches_the_reference(bits, replicas, overlap, inner_steps):
     np.testing.assert_allclose(params, expected, atol=1e-5)
 
 
+@pytest.mark.slow
 def test_matches_the_plain_code_of_its_docstring():
     text = importlib.import_module("jaxlab.optim.compressed_gossip").__doc__
     example = doctest.DocTestParser().get_doctest(text, {}, "gossip", None, 0)

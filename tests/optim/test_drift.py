@@ -49,6 +49,7 @@ def test_matches_the_reference(replicas, every):
     np.testing.assert_allclose(correct(gradients, every)[0], expected, atol=1e-4)
 
 
+@pytest.mark.slow
 def test_gradients_come_to_agree_and_keep_their_mean():
     gradients = draw_gradients(200, 4)
     gradients -= gradients.mean((0, 1))  # as at a minimum, where the signs differ
@@ -57,6 +58,7 @@ def test_gradients_come_to_agree_and_keep_their_mean():
     assert corrected[-1].std(0).mean() < gradients[-1].std(0).mean() / 20
 
 
+@pytest.mark.slow
 def test_noise_moves_the_variates_less_than_a_lasting_difference_of_its_size():
     noise = np.float32(normal(10, 2, 300))
     lasting = np.broadcast_to(noise.mean(0), noise.shape)
@@ -66,6 +68,7 @@ def test_noise_moves_the_variates_less_than_a_lasting_difference_of_its_size():
     assert moved[0] < moved[1] / 2
 
 
+@pytest.mark.slow
 def test_a_replica_that_fits_its_data_still_learns_of_its_partner():
     gradients = np.float32(normal(1, 2, 300) * [[1e-3], [1]]).repeat(40, axis=0)
     corrected, _ = correct(gradients)
@@ -197,6 +200,7 @@ def test_correction_after_or_inside_gossip_is_rejected(is_inside):
         train(tx, replicate(make_step(tx)))
 
 
+@pytest.mark.slow
 def test_resize_leaves_no_bias():
     _, state = correct(draw_gradients(10, 4))
     state = state._replace(count=state.count[0])

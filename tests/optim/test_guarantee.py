@@ -96,6 +96,7 @@ def test_a_problem_is_logged_once_and_again_if_it_returns(caplog):
     assert caplog.text.count("replica 1 is not finite") == 2
 
 
+@pytest.mark.slow
 def test_counters_that_have_drifted_apart_are_reported(caplog):
     inner = optax.apply_if_finite(optax.sgd(optax.constant_schedule(0.1)), 3)
     tx = optim.noloco(inner, axis_size=2)

@@ -13,8 +13,10 @@ from jaxlab.optim.pairing import neighbor_table
 from jaxlab.overlap.analysis.hlo_collectives import collectives
 from tests.optim.support import gossip_reference
 from tests.optim.support.gossip_steps import apply_all, noise_then_rest, normal
+from tests.support.cases import slow_after
 
 
+@pytest.mark.slow
 def test_only_the_last_of_the_local_steps_depends_on_another_replica():
     updates = np.float32(normal(3, 2, 300))
     others = updates.copy()
@@ -47,9 +49,8 @@ def test_step_sends_by_permutes_in_a_conditional_only():
     }
 
 
-@pytest.mark.parametrize(
-    "replicas, fan_out", [(4, False), pytest.param(8, True, marks=pytest.mark.slow)]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("replicas, fan_out", [(4, False), (8, True)])
 def test_replicas_reach_their_mean_after_a_change_of_inner_steps(replicas, fan_out):
     """After 13 steps, the two schedules have reached different neighbors."""
     updates = noise_then_rest(replicas)
@@ -66,7 +67,7 @@ def test_hundreds_of_equal_local_steps_add_up():
     np.testing.assert_allclose(params, 0.599 * smoothing.MIN_LOCAL_DIRECT, rtol=1e-3)
 
 
-@pytest.mark.parametrize("replicas", [4, 5, 16])
+@pytest.mark.parametrize("replicas", slow_after(1, [4, 5, 16]))
 def test_defaults_match_the_reference(replicas):
     start, updates = normal(300), normal(19, replicas, 300)
     chosen = smoothing.choose_smoothing(0.0, group=smoothing.Group(replicas, 3))
@@ -84,6 +85,7 @@ def test_defaults_match_the_reference(replicas):
     np.testing.assert_allclose(params, expected, atol=1e-5)
 
 
+@pytest.mark.slow
 def test_holding_back_lessens_the_replicas_spread():
     updates = np.float32(normal(120, 4, 800))
     settings = {"bits": 1, "inner_steps": 10}
@@ -92,6 +94,7 @@ def test_holding_back_lessens_the_replicas_spread():
     assert held.std(0).mean() < 0.9 * plain.std(0).mean()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", ["equal", "diverged"])
 def test_nothing_is_held_back_without_a_disagreement(case):
     updates = np.float32(normal(30, 1, 800)).repeat(2, axis=1)

@@ -78,9 +78,10 @@ def test_momentum_is_measured(tx, decay, period):
     assert not response.undoes_changes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings, lags",
-    [({}, [3, 3]), slow({"momentum": 0.8}, [3, 12]), slow({"direct": 1.0}, [0, 9])],
+    [({}, [3, 3]), ({"momentum": 0.8}, [3, 12]), ({"direct": 1.0}, [0, 9])],
 )
 def test_each_array_lags_equally_unless_an_argument_is_given(settings, lags):
     inner = by_array(optax.sgd(1.0), optax.sgd(0.1, 0.9))

@@ -72,7 +72,7 @@ def float_type(x64):
     ("x64", "pairing", "group", "replicas", "nesterov", "exchange"),
     [
         *slow_after(
-            2,
+            1,
             [
                 (True, "round_robin", 2, 7, True, "pair"),
                 (False, "random", 4, 8, False, "fused"),

@@ -16,8 +16,6 @@ from tests.optim.support import steering_reference
 from tests.optim.support.gossip_steps import normal
 from tests.optim.support.replicas import make_mesh
 
-slow = pytest.mark.slow
-
 
 def train(tx, weights, gradient, batches):
     """Returns all replicas' weights and state; `batches` is [steps, replicas, ...]."""
@@ -61,12 +59,13 @@ def test_control_matches_the_reference():
     np.testing.assert_allclose(weights, expected, atol=0.005)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "replicas, steer, guess",
     [
         (8, True, 0.6),
-        pytest.param(8, False, 0.0, marks=slow),
-        pytest.param(4, True, 0.0, marks=slow),
+        (8, False, 0.0),
+        (4, True, 0.0),
     ],
 )
 def test_large_steered_groups_guess_the_coming_update(replicas, steer, guess):
@@ -92,14 +91,15 @@ def test_large_steered_groups_guess_the_coming_update(replicas, steer, guess):
     np.testing.assert_allclose(weights, expected, atol=0.15)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "replicas, settings",
     [
         (4, {}),
-        pytest.param(3, {"overlap": False}, marks=slow),
-        pytest.param(6, {"fan_out": True}, marks=slow),
-        pytest.param(16, {"bits": 1, "fan_out": True}, marks=slow),
-        pytest.param(4, {"bits": 1, "inner_steps": 10}, marks=slow),
+        (3, {"overlap": False}),
+        (6, {"fan_out": True}),
+        (16, {"bits": 1, "fan_out": True}),
+        (4, {"bits": 1, "inner_steps": 10}),
     ],
 )
 def test_own_data_end_at_their_mean_and_not_their_median(replicas, settings):
@@ -117,12 +117,13 @@ def test_own_data_end_at_their_mean_and_not_their_median(replicas, settings):
     np.testing.assert_allclose(state.steering.control.sum(0), 0, atol=1e-3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "inner",
     [
         optax.adam(1.0, b1=0, b2=0.95),
-        pytest.param(optax.sgd(1.0), marks=slow),
-        pytest.param(optax.adamw(1.0, b1=0, b2=0.95, weight_decay=0.01), marks=slow),
+        optax.sgd(1.0),
+        optax.adamw(1.0, b1=0, b2=0.95, weight_decay=0.01),
     ],
     ids=["adam", "sgd", "decay"],
 )
@@ -137,13 +138,14 @@ def move(tx):
     return -float(train(tx, jnp.zeros((16, 512)), take_batch, gradients)[0].mean())
 
 
-@slow
+@pytest.mark.slow
 def test_schedule_free_gains_a_part_of_that():
     inner = optax.contrib.schedule_free_adamw(1.0, b2=0.95)
     wrap = functools.partial(optim.compressed_gossip, inner, axis_size=16)
     assert 1.5 * move(wrap(steer=False)) < move(wrap()) < move(data_parallel(inner))
 
 
+@pytest.mark.slow
 def test_equal_gradients_get_no_gain():
     gradients = np.float32(normal(100, 1, 512) + 0.1).repeat(4, axis=1)
     wrap = functools.partial(optim.compressed_gossip, optax.adam(1.0), axis_size=4)
@@ -158,7 +160,7 @@ def pull_to_one():
     return optax.stateless(lambda g, w: -0.1 * g - 0.01 * (w - 1))
 
 
-@slow
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "inner, is_scale_free",
     [
@@ -176,7 +178,7 @@ def test_optimizer_that_needs_the_true_weights_gets_them(inner, is_scale_free):
     assert response.is_scale_free == is_scale_free
 
 
-@slow
+@pytest.mark.slow
 @pytest.mark.parametrize("value", [np.nan, 1e6])
 def test_bad_batch_that_the_optimizer_handles_leaves_no_trace(value):
     inner = optax.adam(optax.cosine_decay_schedule(0.05, 400))
@@ -189,7 +191,7 @@ def test_bad_batch_that_the_optimizer_handles_leaves_no_trace(value):
     assert np.abs(weights - targets.mean(0)[None]).max() < 0.05
 
 
-@slow
+@pytest.mark.slow
 def test_gradients_for_each_example_move_no_control():
     inner = optax.stateless(lambda grads, _: -0.1 * grads.mean(0))  # as in DP-SGD
     tx = optim.compressed_gossip(inner, axis_size=2, direct=0.25)
@@ -200,12 +202,13 @@ def test_gradients_for_each_example_move_no_control():
     assert not np.any(state.steering.control)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seeds, settings",
     [
         ([0, 0, 1, 1], {}),
-        pytest.param([0, 0, 0, 0, 0, 1], {"fan_out": True}, marks=slow),
-        pytest.param([0, 1, 2, 3], {"bits": 1, "inner_steps": 3}, marks=slow),
+        ([0, 0, 0, 0, 0, 1], {"fan_out": True}),
+        ([0, 1, 2, 3], {"bits": 1, "inner_steps": 3}),
     ],
 )
 def test_only_arrays_that_start_apart_are_averaged(seeds, settings):
@@ -236,7 +239,7 @@ def build_step(replicas=4, **settings):
     return run, (jnp.zeros(300), tx.init(jnp.zeros(300)))
 
 
-@slow
+@pytest.mark.slow
 @pytest.mark.parametrize("was_steered", [False, True])
 def test_stored_run_goes_on_by_its_own_rule(was_steered, tmp_path):
     run_stored, initial = build_step(steer=was_steered)
@@ -251,7 +254,7 @@ def test_stored_run_goes_on_by_its_own_rule(was_steered, tmp_path):
     assert np.any(resumed[1].steering.control.stacked) == was_steered
 
 
-@slow
+@pytest.mark.slow
 def test_other_replicas_start_without_a_bias():
     run, initial = build_step()
     state = run(initial, 20)

@@ -109,6 +109,7 @@ def test_stalled_island_does_not_make_its_partner_implausible():
     assert a.apply(a.encode(), b.encode(), 1.0).is_plausible
 
 
+@pytest.mark.slow
 def test_adoption_keeps_the_values_that_both_islands_have():
     a, b = make_pair()
     b.theta = [b.theta[0].at[::2].set(a.theta[0][::2])]

@@ -45,6 +45,7 @@ def list_compiled(fn, *args):
     return sorted(re.findall(r" (all-\w+|reduce-scatter)\(", text))
 
 
+@pytest.mark.slow
 def test_gather_that_a_weight_gradient_also_uses_gets_its_ring():
     def loss(x, up, down):
         hidden = jnp.tanh(jnp.einsum("bsi,io->bso", x, up, out_sharding=FEATURES))

@@ -131,6 +131,7 @@ def test_each_backward_path_is_exact(path, monkeypatch):
     compare(PATHS[path], monkeypatch)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", ["regathered", "blocking"])
 def test_bfloat16_weight_gradients_are_rounded_once(path, monkeypatch):
     case = PATHS[path]._replace(rows=101)  # for sums that bfloat16 cannot represent

@@ -376,6 +376,7 @@ def test_layers_that_each_prepare_one_input_share_its_ring():
     assert len(explain(step, *args, policy=RING, log=lambda text: None).rewritten) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("axis_type", [AxisType.Auto, AxisType.Explicit])
 def test_equal_shardings_share_one_ring(axis_type):
     mesh = jax.make_mesh((1, 4), ("unit", "tensor"), (axis_type,) * 2)
@@ -457,6 +458,7 @@ def test_explain_reports_rings_that_send_more_than_xla():
     assert f"sends {2 * gather:,} bytes (XLA's program: {gather:,})" in str(report)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_faster", [True, False])
 def test_default_mode_takes_what_tune_has_measured(
     is_faster, rings, monkeypatch, tmp_path, caplog
@@ -508,6 +510,7 @@ def test_gathers_of_fsdp_are_not_skipped_where_rings_sum_the_gradients():
     assert str(report).count("FSDP") == 1
 
 
+@pytest.mark.slow
 def test_gathers_of_fsdp_get_one_line(caplog):
     network = Network("gated", data=2, fsdp=True, layers="unrolled")
     step = jax.jit(network.compute_loss)

@@ -104,9 +104,9 @@ slow = functools.partial(pytest.param, marks=pytest.mark.slow)
     [
         (make_auto_mlp, jax.jit, jnp.tanh, "forward"),
         (make_auto_mlp, remat, activate, "forward"),
-        (make_auto_mlp, double_vjp, activate, "grad outside"),
+        slow(make_auto_mlp, double_vjp, activate, "grad outside"),
         (make_manual_mlp, double_vjp, activate, "forward"),
-        (make_manual_mlp, double_vjp, activate, "grad outside"),
+        slow(make_manual_mlp, double_vjp, activate, "grad outside"),
         (make_manual_mlp, remat, activate, "grad outside"),
         slow(make_auto_mlp, remat, activate, "grad outside"),
         slow(make_auto_mlp, remat, activate, "grad inside"),

@@ -83,6 +83,7 @@ def test_gain_is_measured_by_the_scorer_of_base(project, capsys, monkeypatch):
     assert read_checkout() == before
 
 
+@pytest.mark.slow
 def test_the_user_may_edit_an_importable_package_meanwhile(project):
     commit("head", {"../lib/model.py": ("4", "2")})
     edit = functools.partial(shell, "echo '# Mine' >> ../lib/model.py")
@@ -106,6 +107,7 @@ def test_unusable_arguments_are_rejected(project):
         verbs.compare("base", "HEAD", seeds=1)
 
 
+@pytest.mark.slow
 def test_each_tree_runs_by_its_own_program_file(project):
     shell(f"git mv fit.py train.py && {GIT} commit -qm Move")
     edits = {"fit.toml": ("fit.py", "train.py"), "train.py": ("[2])", "[4])")}
@@ -116,6 +118,7 @@ def test_each_tree_runs_by_its_own_program_file(project):
     assert (result["verdict"], result["settings"]) == ("no difference", {"w": 9})
 
 
+@pytest.mark.slow
 def test_no_difference_is_measured_and_costs_no_alpha(project, capsys):
     edits = {"../docs/guide.md": ("", "Run it."), "../lib/model.py": ("4", "2 + 2")}
     commit("head", edits | {"judge.py": ("import", "# <b>\nimport")})
@@ -128,6 +131,7 @@ def test_no_difference_is_measured_and_costs_no_alpha(project, capsys):
     assert "### loss: no difference" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_the_users_own_files_in_a_workspace_stay(project, tmp_path):
     commit("head", {"../README.md": ("", "Run it.")})
     notes = [tmp_path / "results" / x / "notes.txt" for x in ("clone", "scratch-a")]

@@ -12,7 +12,6 @@ from jaxlab.research import verbs
 from jaxlab.research.experimentation import dotenv_files
 from jaxlab.research.patching import copies, file_versions
 from tests.research.support.projects import GIT, describe_program, read_files, shell
-from tests.support.cases import slow_after
 
 KEY = "dummy/0123456789+abcdef"
 
@@ -39,7 +38,8 @@ def make_data_project(make_project, monkeypatch, tmp_path):
     return create
 
 
-@pytest.mark.parametrize("verb", slow_after(1, ["compare", "open", "open outside git"]))
+@pytest.mark.slow
+@pytest.mark.parametrize("verb", ["compare", "open", "open outside git"])
 @pytest.mark.parametrize("file", ["data/small", "data/large"])
 def test_a_run_cannot_change_large_data(make_data_project, tmp_path, verb, file):
     study = make_data_project(file)

@@ -89,6 +89,7 @@ def test_a_gain_is_confirmed_in_the_activated_environment(make_project, monkeypa
     assert verbs.confirm(folder)["confirmed"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("env", "launcher"),
     [

@@ -62,6 +62,7 @@ def study(make_project):
     return study
 
 
+@pytest.mark.slow
 def test_a_retracted_try_and_its_descendants_cannot_be_used(study, capsys):
     assert "try 1: loss went from" in verbs.apply(study)["warnings"][-1]
     for n, reason, error in [

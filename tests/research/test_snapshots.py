@@ -139,6 +139,7 @@ def test_agents_measure_their_snapshot_while_the_user_works(make_project):
     assert len(started_runs(folder)) == 3
 
 
+@pytest.mark.slow
 def test_resume_takes_the_fix_of_a_program_that_never_ran(make_project):
     folder = make_project(PRINT | {"fit.py": "print('loss=', 1 / 0)"})
     with study(folder, configs=[os.path.abspath("fit.toml")]) as context:
@@ -152,6 +153,7 @@ def test_resume_takes_the_fix_of_a_program_that_never_ran(make_project):
         assert run_pilot(context, "fit.toml")["loss"] == 0.5
 
 
+@pytest.mark.slow
 def test_a_moved_study_compares_programs_of_two_checkouts(make_project, tmp_path):
     make_project(PRINT)
     toml = PRINT["fit.toml"].replace("PYTHON", PYTHON)

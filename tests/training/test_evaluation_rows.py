@@ -174,6 +174,7 @@ def test_resumed_run_keeps_its_rows_until_it_asks_for_others(tmp_path):
     assert start(run, checkpoint=unranked)[1] == rows
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [config.Run, OwnRun])
 @pytest.mark.parametrize(("stored_batches", "count"), [(3, 24), (6, 48)])
 def test_resumed_run_of_0_8_keeps_its_files_and_rows(

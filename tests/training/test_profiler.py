@@ -37,6 +37,7 @@ def test_trace_is_written_however_early_a_run_ends(steps, taken, traced, tmp_pat
     assert f"{min(numbers)}-{max(numbers)}" == traced
 
 
+@pytest.mark.slow
 def test_events_are_read_without_a_warning_after_a_garbage_collection():
     """If warnings are errors, that one aborts the process."""
     program = """

@@ -134,6 +134,7 @@ def test_muon_names_the_optax_release_that_it_needs(monkeypatch, capsys):
     assert capsys.readouterr().err == f"warning: {caught.value}\n"
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not HAS_SCALED_MUON, reason="needs optax 0.2.7")
 def test_muon_orthogonalizes_only_the_hidden_matrix():
     options = {"consistent_rms": 0.2, "weight_decay": 0.5}

@@ -72,6 +72,7 @@ def test_held_out_conversations_count_and_a_python_config_is_fitted_too():
     assert resolve(config.Run(data=options)) == 256
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "longest, flags, remedy",
     [

@@ -97,6 +97,7 @@ def named(findings):
     return {(x.ranks, x.cause) for x in findings if x.ranks}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("readers", READERS, ids=str)
 @pytest.mark.parametrize(
     ("cause", "device"), [("input", 0.001), ("gc", 0.03), ("compilation", 0.03)]
@@ -156,6 +157,7 @@ def test_loader_costs_only_what_the_busy_device_does_not_hide():
     assert lost_n == pytest.approx([0.0, 0.05, 0.0], abs=0.002)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("readers", READERS, ids=str)
 @pytest.mark.parametrize("cause", ["checkpoint", "host"])
 def test_work_of_rank_0_alone_is_reported_only_if_undeclared(readers, cause):

@@ -54,6 +54,7 @@ def write_log(head_starts, case):
     return lines
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ranks", HEAD_STARTS)
 @pytest.mark.parametrize(
     "case", ["plain", "throttled", "buffered", "epochs", "untitled epochs", "restart"]

@@ -27,6 +27,7 @@ def run_job(fault: Fault, busy_until: float) -> BusyCluster:
     return job
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("busy_until", "is_named"), [(0.0, True), (60.0, False)])
 def test_rank_that_is_slow_by_background_work_is_not_named(busy_until, is_named):
     job = run_job(Fault("slow", 1, 0.5, until=55.0), busy_until)
@@ -39,6 +40,7 @@ def test_rank_that_stays_slow_is_named_afterwards():
     assert diagnosis["kind"] == "noncomm_slow" and 60.0 < diagnosis["time"] < 80.0
 
 
+@pytest.mark.slow
 def test_hang_is_found_as_soon_during_background_work():
     times = [
         run_job(Fault("hang", 30), busy_until).select("diagnosis")[0]["time"]

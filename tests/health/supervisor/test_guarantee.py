@@ -117,6 +117,7 @@ def test_lengths_survive_the_supervisor(tmp_path):
     assert [line.split(":")[0] for line in lines] == ["rank 0", "rank 1", "all stacks"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "stage",
     [
@@ -232,12 +233,14 @@ def test_rank_for_which_the_first_collective_times_out_is_named_and_ended():
     assert delay(job, "restart") <= 45 and job.select("done")
 
 
+@pytest.mark.slow
 def test_hung_save_counts_the_work_that_a_restart_would_lose():
     work = [Stage("step", phased.DEVICE, 1.0)] * 200
     job = run(*work, SAVE, hang=BLOCKED._replace(stage=len(KNOWN) + len(work)))
     assert delay(job, "diagnosis") <= 60 and delay(job, "restart") > len(work)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", [20.0, float(DetectConfig().evaluation_limit)])
 @pytest.mark.parametrize("work", [phased.BLOCKED, phased.COMPUTE])
 @pytest.mark.parametrize("ranks", [1, 2])

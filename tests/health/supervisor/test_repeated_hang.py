@@ -4,7 +4,6 @@ import pytest
 
 from benchmarks.health.support.simulated import Cluster, Fault, Program, supervise
 from jaxlab.health import DetectConfig
-from tests.support.cases import slow_after
 
 PROGRAM = Program(steps=150, step_time=2.0, startup=12.0, checkpoint_every=50, ranks=2)
 FIRST_HANG = Fault("hang", 60)
@@ -30,6 +29,7 @@ def test_second_hang_is_ended_after_about_one_start_up(kind):
     assert 12 <= recovered["detection"] + recovered["isolation"] <= 18
 
 
+@pytest.mark.slow
 def test_job_that_has_never_hung_gets_its_long_step():
     assert not run(LONG_STEP).select("restart")
     assert len(run(Fault("crash", 60), LONG_STEP).select("restart")) == 1
@@ -45,9 +45,8 @@ def test_long_step_before_the_first_hang_is_remembered():
     assert len(job.select("restart")) == 1
 
 
-@pytest.mark.parametrize(
-    "sign", slow_after(1, ["stack", "cpu", "bytes", "unknown stack"])
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("sign", ["stack", "cpu", "bytes", "unknown stack"])
 def test_each_sign_of_progress_spares_a_long_step(sign):
     class Working(Cluster):
         def diagnose(self, host):
@@ -69,6 +68,7 @@ def test_each_sign_of_progress_spares_a_long_step(sign):
     assert count_early(run(*faults, cluster=Working)) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [

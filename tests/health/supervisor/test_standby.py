@@ -240,6 +240,7 @@ def test_edit_that_removes_the_call_is_not_run_twice(host, monkeypatch):
     host.check_cold_start("program.py has changed")
 
 
+@pytest.mark.slow
 def test_standby_that_skips_the_call_stops_at_the_backend(host):
     host.write(f"if not os.path.exists('trained'): {CALL}\nimport jax; jax.devices()")
     with pytest.MonkeyPatch.context() as patch:
@@ -309,6 +310,7 @@ def test_children_live_as_long_as_their_standby(host):
     assert all(map(is_dead, pids))
 
 
+@pytest.mark.slow
 def test_trainers_later_imports_exist_and_start_no_backend():
     imports = "; ".join(f"import {name}" for name in LATER_IMPORTS)
     check = "import jax._src.xla_bridge as b; assert not b.backends_are_initialized()"

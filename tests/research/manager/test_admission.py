@@ -44,6 +44,7 @@ def test_replay_after_a_crash_or_a_stop_within_a_call(tmp_path, monkeypatch, see
     test_no_run_starts_against_the_users_commands(tmp_path, monkeypatch, seed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("autonomy", ["approve-plan", "approve-each"])
 def test_an_approval_names_one_plan_and_shows_it(scripted, autonomy):
     scripted.autonomy = autonomy
@@ -117,6 +118,7 @@ def test_a_question_is_open_until_the_next_message(scripted, capsys):
     assert not research.status(scripted.root)["questions"] and not scripted.guide.unread
 
 
+@pytest.mark.slow
 def test_a_denied_test_blocks_neither_a_smaller_one_nor_the_gates(scripted):
     scripted.decide = lambda request: "cost: 40 runs" not in request["shown"]
     scripted.script = [

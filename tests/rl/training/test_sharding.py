@@ -261,6 +261,7 @@ def test_frozen_weights_are_stored_once_and_restored_on_another_mesh(tmp_path):
         start(tmp_path, frozen_dtype="float32")
 
 
+@pytest.mark.slow
 def test_lost_frozen_weights_are_recreated_unless_they_differ(tmp_path, monkeypatch):
     state = start(tmp_path).state
     frozen = tmp_path / "weights/frozen.safetensors"

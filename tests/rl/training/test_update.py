@@ -343,6 +343,7 @@ def test_learner_keeps_reference_and_does_not_donate_callers_params():
 # ------------------------------------------------------------ problems and the pool
 
 
+@pytest.mark.slow
 def test_an_action_is_pushed_down_only_against_its_own_problem():
     def rollout(problem, seed, reward):
         return store.example(1, problem, reward=reward)._replace(seed=seed)
@@ -365,6 +366,7 @@ def sample_pool(rng, count):
     return batch._replace(instruction=np.full((count, 1), KINDS - 1, np.int32))
 
 
+@pytest.mark.slow
 def test_replay_alone_is_behavior_cloning():
     objective = Objective(beta=0.1, entropy=0.9, replay=3)
     cloning = Cloning(batch_size=8, entropy=0.25)
@@ -429,6 +431,7 @@ def test_a_mixed_minibatch_has_the_gradients_of_its_parts():
 # --------------------------------------------------------------- behavior cloning
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("coef", [0.0, 0.25])
 def test_cloning_step_matches_reference_likelihood(coef):
     batch, params = example(), weights(0)
