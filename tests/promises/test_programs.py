@@ -12,6 +12,7 @@ import pytest
 
 from tests.promises.compare import broken
 from tests.support import ROOT
+from tests.support.cases import campaign
 from tests.support.examples import run_examples
 from tests.support.markdown import join_python_blocks
 
@@ -49,9 +50,10 @@ def is_unchanged(page):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "page",
-    [x for x in RELEASED["examples"] if x == "README.md" or not is_unchanged(x)],
+    [campaign(x) if is_unchanged(x) else x for x in RELEASED["examples"]],
 )
 def test_released_examples_run(page, tmp_path):
+    """For an unchanged page, CI runs `test_examples_run` of test_docs.py."""
     run_examples(RELEASED["examples"][page], page, tmp_path)
 
 
