@@ -1,7 +1,7 @@
 """Peak rates and capabilities of accelerators, from the vendors' data sheets."""
 
 import re
-from typing import Any
+from typing import Any, Literal
 
 # Dense peak TFLOP/s (bfloat16, float32) of one JAX device.
 # NVIDIA: from the data sheets of A100, L4, L40S, H100, H200 and HGX B200 / GB200
@@ -48,7 +48,7 @@ def is_before_ampere(device: Any) -> bool:
     return (read_compute_capability(device) or (8, 0)) < (8, 0)
 
 
-def choose_dtype(device: Any) -> str:
+def choose_dtype(device: Any) -> Literal["float32", "bfloat16"]:
     """Returns the fastest of the supported compute dtypes for a `jax.Device`."""
     is_emulated = device.platform == "cpu" or is_before_ampere(device)
     return "float32" if is_emulated else "bfloat16"

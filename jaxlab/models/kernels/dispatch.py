@@ -81,14 +81,14 @@ def attention(
     Raises:
         UserError: the GPU's kernel gives wrong results; see `verification`.
     """
-    scale = scale or q_bthe.shape[-1] ** -0.5
+    factor: float = scale or q_bthe.shape[-1] ** -0.5
     qkv = (q_bthe, k_bske, v_bske)
     platform = get_target_platform()
     if platform == "gpu" and k_bske.shape[1] > FEW_KEYS:
-        return _attend_on_gpu(qkv, mask, scale, softcap)
+        return _attend_on_gpu(qkv, mask, factor, softcap)
     if platform == "tpu" and splash.is_supported(q_bthe, k_bske, mask):
-        return splash.attend(*qkv, mask, scale=scale, softcap=softcap)
-    return plain.attend(*qkv, mask, scale=scale, softcap=softcap)
+        return splash.attend(*qkv, mask, scale=factor, softcap=softcap)
+    return plain.attend(*qkv, mask, scale=factor, softcap=softcap)
 
 
 def is_kernel_result(primitive: Any, *_: Any, **__: Any) -> bool:
@@ -108,8 +108,12 @@ def _attend_on_gpu(
 ) -> Array:
     b = len(qkv[0])
     is_per_device = per_device.shards_evenly(b, qkv[1].shape[2])
-    shapes = selection.to_shapes((qkv, mask))
-    case = _Case(*shapes, softcap, is_per_device or per_device.is_one_device())
+    case = _Case(
+        selection.to_shapes(qkv),
+        selection.to_shapes(mask),
+        softcap,
+        is_per_device or per_device.is_one_device(),
+    )
     name = _choose_kernel(get_target_device(), case, selection.read_disabled())
     attend = partial(GPU_KERNELS.get(name, plain.attend), scale=scale, softcap=softcap)
     mesh = jax.sharding.get_abstract_mesh()

@@ -1,4 +1,4 @@
-"""On an H100, the shipped configs repeat no matmul or attention, and store no logits."""
+"""On an H100, shipped configs repeat no matmul or attention, and store no logits."""
 
 import dataclasses
 
