@@ -19,7 +19,7 @@ def cache(monkeypatch, tmp_path):
 
 def compare(kernel):
     operands = verification.draw_normal(jnp.bfloat16, (8, 4))
-    return verification.Comparison(kernel, lambda x, c: jnp.sin(x) * c, operands, 2.0)
+    return verification.Comparison(kernel, lambda x, c: jnp.sin(x) * c, operands, [2.0])
 
 
 def test_a_passed_comparison_runs_once_for_each_variant_and_version(monkeypatch):
@@ -45,6 +45,14 @@ def test_a_wrong_result_or_gradient_stops_every_start(kernel):
     for _ in range(2):
         with pytest.raises(UserError, match="set JAXLAB_DISABLE_KERNELS=sine to run"):
             verification.verify("sine", "narrow", compare(kernel))
+
+
+def test_a_kernel_that_does_not_compile_is_only_left_out():
+    def unsupported(x, c):
+        raise jax.errors.JaxRuntimeError("INTERNAL: no engine.\nat line 1")
+
+    cause = verification.verify("sine", "narrow", compare(unsupported))
+    assert cause == "INTERNAL: no engine"
 
 
 @pytest.mark.parametrize(

@@ -105,7 +105,21 @@ def flash_by_xla(q, k, v, **options):
         assert "local_window_size" not in options
         assert options["mask"].shape[1:] == (1, q.shape[1], k.shape[1])
         assert "key_value_seq_lengths" in options or k.shape[1] % 128 == 0
+    if (lengths := options.get("key_value_seq_lengths")) is not None:
+        is_used = (jnp.arange(k.shape[1])[None] < lengths[:, None])[..., None, None]
+        k, v = (spoil_gradient(x, is_used) for x in (k, v))
     return jax.nn.dot_product_attention(q, k, v, **options)
+
+
+@jax.custom_vjp
+def spoil_gradient(x, is_written):
+    return x
+
+
+spoil_gradient.defvjp(
+    lambda x, is_written: (x, is_written),
+    lambda is_written, dx: (jnp.where(is_written, dx, jnp.nan), None),
+)
 
 
 def flash_with_offsets_by_xla(q, k, v, lengths_bm, offsets_bn, *, scale, window):
@@ -196,7 +210,7 @@ def test_padding_for_the_grouped_matmul_changes_nothing():
     x, w = verification.draw_normal(jnp.bfloat16, (13, 8), (3, 8, 16))
     kernel = partial(mosaic.multiply_groups, implementation="xla")
     sizes = np.array([4, 9, 0], np.int32)
-    comparison = verification.Comparison(kernel, jax.lax.ragged_dot, (x, w), sizes)
+    comparison = verification.Comparison(kernel, jax.lax.ragged_dot, (x, w), [sizes])
     assert verification.measure_error(comparison) < 0.01
 
 

@@ -66,6 +66,8 @@ def attend(
         options["local_window_size"] = (mask.window - 1, 0)
     if mask.key_lengths_b is not None:
         options["key_value_seq_lengths"] = mask.key_lengths_b.astype(jnp.int32)
+        k_bske = _zero_padding_gradient(k_bske, mask.key_lengths_b)
+        v_bske = _zero_padding_gradient(v_bske, mask.key_lengths_b)
     elif s % multiple and not mask.causal:  # a causal mask hides the padding already
         options["key_value_seq_lengths"] = jnp.full(b, s, jnp.int32)
     if mask.allowed_bts is not None:
@@ -147,6 +149,20 @@ def _pad(x_bthe: Array, length_multiple: int) -> Array:
     _, t, _, e = x_bthe.shape
     padding = ((0, 0), (0, -t % length_multiple), (0, 0), (0, -e % HEAD_MULTIPLE))
     return jnp.pad(x_bthe, padding)
+
+
+@jax.custom_vjp
+def _zero_padding_gradient(x_bske: Array, lengths_b: Array) -> Array:
+    """Returns x; cuDNN skips the keys past a length, and may leave their gradient."""
+    return x_bske
+
+
+def _zero_padding(lengths_b: Array, dx_bske: Array) -> tuple[Array, None]:
+    is_used_bs = jnp.arange(dx_bske.shape[1])[None] < lengths_b[:, None]
+    return jnp.where(is_used_bs[:, :, None, None], dx_bske, 0), None
+
+
+_zero_padding_gradient.defvjp(lambda x, lengths: (x, lengths), _zero_padding)
 
 
 def _reject_softcap(softcap: float | None) -> None:

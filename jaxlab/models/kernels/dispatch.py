@@ -135,13 +135,8 @@ def _choose_kernel(device: Any, case: _Case, disabled: frozenset[str]) -> str:
     """
     obstacles = {}
     for name in _list_candidates(case):
-        kernel = partial(GPU_KERNELS[name], scale=1.0, softcap=case.softcap)
-        obstacles[name] = _find_mesh_obstacle(name, case) or selection.find_obstacle(
-            name, device, kernel, case.qkv, case.mask
-        )
+        obstacles[name] = _find_obstacle(name, device, case)
         if obstacles[name] is None:
-            if selection.is_present(device):
-                _verify(name, case)
             return name
     causes = "; ".join(f"{name}: {cause}" for name, cause in obstacles.items())
     selection.warn_once(
@@ -159,6 +154,17 @@ def _list_candidates(case: _Case) -> list[str]:
     return list(GPU_KERNELS)
 
 
+def _find_obstacle(name: str, device: Any, case: _Case) -> str | None:
+    """Returns why a kernel cannot take a case, or None."""
+    kernel = partial(GPU_KERNELS[name], scale=1.0, softcap=case.softcap)
+    obstacle = _find_mesh_obstacle(name, case)
+    if obstacle is None:
+        obstacle = selection.find_obstacle(name, device, kernel, case.qkv, case.mask)
+    if obstacle is None and selection.is_present(device):
+        obstacle = _verify(name, case)
+    return obstacle
+
+
 def _find_mesh_obstacle(name: str, case: _Case) -> str | None:
     """Returns why a kernel cannot run on the current mesh, or None."""
     # JAX partitions cuDNN's call by itself, but not if only some axes are manual.
@@ -168,13 +174,14 @@ def _find_mesh_obstacle(name: str, case: _Case) -> str | None:
     return "no mesh divides the batch and the KV heads evenly among the devices"
 
 
-def _verify(name: str, case: _Case) -> None:
+def _verify(name: str, case: _Case) -> str | None:
     """Verifies a kernel on a small case with the same head size and kind of mask."""
     _, t, h, e = case.qkv[0].shape
     group = h // case.qkv[1].shape[2]
     queries = 1 if t == 1 else SAMPLE_LENGTH
     keys = SAMPLE_LENGTH
-    mask = _draw_mask(case.mask, queries, keys)
+    # The second has more segments than `cudnn.MAX_DOCUMENTS`.
+    masks = [_draw_mask(case.mask, queries, keys, segment) for segment in (30, 3)]
     softcap = None if case.softcap is None else 2.0  # low enough to matter
     options = {"scale": 1.5 * e**-0.5, "softcap": softcap}
     shapes = (2, queries, 2 * group, e), (2, keys, 2, e), (2, keys, 2, e)
@@ -182,24 +189,23 @@ def _verify(name: str, case: _Case) -> None:
         partial(GPU_KERNELS[name], **options),
         partial(plain.attend, **options),
         verification.draw_normal(case.qkv[0].dtype, *shapes),
-        mask,
+        masks,
     )
-    conditions = [key for key, value in vars(mask).items() if value is not None]
-    variant = (
-        f"queries {shapes[0]}, causal {mask.causal}, cap {softcap}, "
-        f"mask {' '.join(conditions[1:]) or 'none'}"
-    )
-    verification.verify(name, variant, comparison)
+    unused = vars(Mask())
+    conditions = [key for key, x in vars(masks[0]).items() if x is not unused[key]]
+    variant = f"queries {shapes[0]}, cap {softcap}, mask {conditions}"
+    return verification.verify(name, variant, comparison)
 
 
-def _draw_mask(like: Mask, queries: int, keys: int) -> Mask:
-    """Returns a mask for two sequences, with the same conditions as another."""
+def _draw_mask(like: Mask, queries: int, keys: int, segment: int) -> Mask:
+    """Returns a mask with another's conditions, and segments of about that length."""
     rng = np.random.default_rng(0)
     fields: dict[str, Any] = {}
     if like.window is not None:
         fields["window"] = 20
     if like.segments_bt is not None:
-        fields["segments_bt"] = np.cumsum(rng.random((2, keys)) < 0.03, 1, np.int32)
+        is_start_bt = rng.random((2, keys)) < 1 / segment
+        fields["segments_bt"] = np.cumsum(is_start_bt, 1, np.int32)
     if like.key_lengths_b is not None:
         fields["key_lengths_b"] = np.array([keys, keys // 3], np.int32)
     if like.allowed_bts is not None:

@@ -64,12 +64,10 @@ def _find_obstacle(
         )
         if obstacle is not None:
             return obstacle
-    if selection.is_present(device):
-        _verify(matrices[0])
-    return None
+    return _verify(matrices[0]) if selection.is_present(device) else None
 
 
-def _verify(like_ndf: jax.ShapeDtypeStruct) -> None:
+def _verify(like_ndf: jax.ShapeDtypeStruct) -> str | None:
     """Verifies the kernel with matrices of the same widths, and uneven groups."""
     _, d, f = like_ndf.shape
     sizes_n = np.array([3, 0, 300, 30], np.int32)
@@ -78,6 +76,6 @@ def _verify(like_ndf: jax.ShapeDtypeStruct) -> None:
         mosaic.multiply_groups,
         jax.lax.ragged_dot,
         verification.draw_normal(like_ndf.dtype, *shapes),
-        sizes_n,
+        [sizes_n],
     )
-    verification.verify(NAME, f"matrices of {d} x {f}", comparison)
+    return verification.verify(NAME, f"matrices of {d} x {f}", comparison)

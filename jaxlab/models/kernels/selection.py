@@ -63,7 +63,7 @@ def find_obstacle(
     try:
         lowering.result()
     except (RuntimeError, ValueError) as error:
-        return str(error).strip().partition("\n")[0].rstrip(".")
+        return verification.summarize_error(error)
     return None
 
 

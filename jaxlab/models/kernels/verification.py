@@ -8,7 +8,7 @@ import contextlib
 import functools
 import hashlib
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -34,16 +34,17 @@ LIBRARIES = (
 
 
 class Comparison(NamedTuple):
-    """Two functions `(*operands, constants) -> array`, and a small case for them."""
+    """Two functions `(*operands, constants) -> array`, and small cases for them."""
 
     kernel: Callable[..., jax.Array]
     plain: Callable[..., jax.Array]
     operands: tuple[np.ndarray, ...]
     """The arguments that get gradients. `plain` receives them in float32."""
-    constants: Any
+    cases: Sequence[Any]
+    """Values of the constants, all with the same shapes."""
 
 
-def verify(name: str, variant: str, comparison: Comparison) -> None:
+def verify(name: str, variant: str, comparison: Comparison) -> str | None:
     """Runs a comparison on the first local device, unless it has passed there before.
 
     Args:
@@ -51,16 +52,23 @@ def verify(name: str, variant: str, comparison: Comparison) -> None:
         variant: all else that selects the kernel's code, such as the head dimension.
         comparison: the functions and their arguments.
 
+    Returns:
+        Why the kernel does not compile or run here; None if it has passed.
+
     Raises:
         UserError: the kernel's result or one of its gradients is wrong.
     """
     setup = f"{name}, {variant}, {_describe_device()}"
     record = _locate_record(setup)
     if os.path.exists(record):
-        return
+        return None
     # A new thread is outside the caller's trace and mesh.
     with ThreadPoolExecutor(1) as pool:
-        error = pool.submit(measure_error, comparison).result()
+        measurement = pool.submit(measure_error, comparison)
+    try:
+        error = measurement.result()
+    except (RuntimeError, ValueError) as failure:
+        return summarize_error(failure)
     if not error <= TOLERANCE:  # it may be NaN
         raise UserError(
             f"the kernel {name} differs from the plain formula by {error:.0%} on this "
@@ -70,6 +78,12 @@ def verify(name: str, variant: str, comparison: Comparison) -> None:
     with contextlib.suppress(OSError):  # the next start then compares again
         record.parent.mkdir(parents=True, exist_ok=True)
         files.write_text(record, setup)
+    return None
+
+
+def summarize_error(error: Exception) -> str:
+    """Returns the first line of a library's error."""
+    return str(error).strip().partition("\n")[0].rstrip(".")
 
 
 def measure_error(comparison: Comparison) -> float:
@@ -89,13 +103,12 @@ def measure_error(comparison: Comparison) -> float:
     # Autotuning takes long, and would wait for the job's other processes.
     options = {"xla_gpu_autotune_level": 0, "xla_gpu_shard_autotuning": False}
     compare = jax.jit(run_both, compiler_options=options)
-    actual, expected = jax.device_get(
-        compare(comparison.operands, comparison.constants)
-    )
-    errors = [
-        np.linalg.norm(x.astype(np.float32) - reference) / np.linalg.norm(reference)
-        for x, reference in zip(actual, expected, strict=True)
-    ]
+    errors = []
+    for constants in comparison.cases:
+        actual, expected = jax.device_get(compare(comparison.operands, constants))
+        for x, reference in zip(actual, expected, strict=True):
+            difference = x.astype(np.float32) - reference
+            errors.append(np.linalg.norm(difference) / np.linalg.norm(reference))
     return float(np.max(errors))
 
 
