@@ -1,6 +1,7 @@
 """XLA options for GPUs: overlap of the partitioner's collectives, and determinism."""
 
 import os
+import re
 from typing import Any
 
 import jax
@@ -12,6 +13,7 @@ PIPELINED = ("all_reduce", "reduce_scatter")
 scan. Pipelining all-gathers too, as MaxText does, exposes more of them and takes more
 memory (docs/results/clusters.md)."""
 DOUBLE_BUFFERING = "xla_gpu_enable_while_loop_double_buffering"
+DISABLED_PASSES = "xla_disable_hlo_passes"
 
 
 def gpu_compiler_options(mesh: jax.sharding.Mesh) -> dict[str, Any]:
@@ -40,6 +42,21 @@ def concurrent_permute_options(mesh: jax.sharding.Mesh) -> dict[str, Any]:
     name = "xla_gpu_experimental_parallel_collective_overlap_limit"
     is_unset = name not in os.environ.get("XLA_FLAGS", "")
     return {name: 4} if mesh.devices.flat[0].platform == "gpu" and is_unset else {}
+
+
+def disable_remat_pass(
+    options: dict[str, Any], mesh: jax.sharding.Mesh
+) -> dict[str, Any]:
+    """Returns `options`, with which XLA adds no rematerialization of its own on a GPU.
+
+    It would repeat matmuls in a step that needs over three quarters of the memory.
+    """
+    if mesh.devices.flat[0].platform != "gpu":
+        return options
+    # An option replaces the flag, so it must repeat the user's passes.
+    flags = re.findall(rf"--{DISABLED_PASSES}=(\S+)", os.environ.get("XLA_FLAGS", ""))
+    passes = [*flags[-1:], options.get(DISABLED_PASSES), "rematerialization"]
+    return options | {DISABLED_PASSES: ",".join(dict.fromkeys(filter(None, passes)))}
 
 
 def has_local_gpu_rings(mesh: jax.sharding.Mesh) -> bool:

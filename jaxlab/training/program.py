@@ -28,10 +28,12 @@ from jaxlab.parallel.mesh import make_mesh, make_partial_mesh, measure_link_dela
 from jaxlab.parallel.xla_options import (
     concurrent_permute_options,
     deterministic_options,
+    disable_remat_pass,
     step_compiler_options,
 )
 from jaxlab.strategies.base import EvalFn, StepFn, Strategy
 from jaxlab.strategies.pipeline_parallel import Route
+from jaxlab.system.auto import is_auto
 from jaxlab.training.elastic import choose_mesh_shape
 from jaxlab.training.inputs import checks
 from jaxlab.training.state_plan import StatePlan, plan_state
@@ -202,6 +204,8 @@ def _build_step(
         options = cpu_compiler_options(compute_dtype(run.model))
     if isinstance(run.optimizer, config.Gossip):
         options = (options or {}) | concurrent_permute_options(mesh)
+    if _may_add_remat(run):
+        options = disable_remat_pass(options or {}, mesh)
     update: dict[str, Any] = {"ema": run.ema, "on_nonfinite": run.on_nonfinite}
     if run.ema is not None and run.recipe == 1:
         update["ema_warmup"] = False
@@ -214,6 +218,14 @@ def _build_step(
         compiler_options=(options or {}) | extra_options,
     )
     return step, cache(manual.report) if manual and manual.report else None
+
+
+def _may_add_remat(run: config.Run) -> bool:
+    """Returns whether the fit has a smaller policy to take if the step is too large."""
+    model = run.model
+    if not isinstance(model, config.GPT) or run.island:
+        return False
+    return is_auto(model, "remat") and model.remat != "block"
 
 
 def _choose_balance_loss(plan: StatePlan) -> float | None:

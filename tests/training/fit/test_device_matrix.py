@@ -105,6 +105,20 @@ def test_bfloat16_on_a_t4_gets_neither_cudnn_nor_the_hosts_kernels():
     assert dict(lowered._lowering._compiler_options_kvs)["xla_gpu_deterministic_ops"]
 
 
+@pytest.mark.parametrize(
+    ("flags", "passes"),
+    [
+        ("", "rematerialization"),
+        ("--mesh.tensor 2 --parallel.overlap ring", "dot-merger,rematerialization"),
+        ("--model.remat none", None),
+    ],
+)
+def test_xla_adds_no_remat_while_the_fit_can(flags, passes):
+    lowered = lower_step(build(f"gpt_tiny --model.layers 1 {flags}", "cuda:h100:2"))
+    options = dict(lowered._lowering._compiler_options_kvs)
+    assert options.get("xla_disable_hlo_passes") == passes
+
+
 def test_evaluation_of_each_replica_has_flash_attention():
     program = build(f"{VARIANTS['noloco']} --grad-accum-steps 1", "cuda:a100:4")
     arguments = program.abstract.params, footprint.abstract_batch(program), None
