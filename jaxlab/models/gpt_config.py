@@ -3,11 +3,13 @@
 import dataclasses
 from dataclasses import dataclass
 from functools import partial
+from typing import Any
 
 from jaxlab.core.model import Model
 from jaxlab.errors import ConfigError
 from jaxlab.models.gpt_sizes import GPTSizes
 from jaxlab.parallel.mesh_config import MeshShape, check_multiple
+from jaxlab.system.auto import is_auto
 
 
 @dataclass(frozen=True)
@@ -92,6 +94,14 @@ class GPT(GPTSizes):
             (self.vocab, "model.vocab", mesh.tensor, "mesh.tensor"),
         ):
             check_multiple(value, name, size, axis)
+
+    def skips_documents(self, device: Any) -> bool:
+        """Returns whether a device's attention skips the other rows of a sequence."""
+        from jaxlab.models import kernels
+
+        may_be_bfloat16 = self.dtype == "bfloat16" or is_auto(self, "dtype")
+        softcap = self.scales.attention_cap
+        return may_be_bfloat16 and kernels.skips_documents(device, softcap)
 
     def build(self, vocab: int) -> Model:
         """Builds the model's pure functions for a tokenizer's vocabulary size."""

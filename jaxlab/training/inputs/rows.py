@@ -12,7 +12,6 @@ from jaxlab.core.model import Model, build_model, document_end, takes_segments
 from jaxlab.data import prefixes
 from jaxlab.data.report import UNUSED_PAIR
 from jaxlab.errors import ConfigError
-from jaxlab.models import gpt, kernels
 from jaxlab.optimizers import get_inner, replace_inner
 from jaxlab.system.auto import is_auto
 from jaxlab.training import resume
@@ -98,30 +97,27 @@ def choose_sharing(run: config.Run, tokens: data.Tokens, device: Any) -> config.
     if run.island or not shares_prefixes(run, tokens):
         return run
     assert isinstance(run.model, config.GPT)
-    model = run.model.resolved(tokens.tokenizer.vocab_size)
-    is_float32 = model.dtype == "float32" and not is_auto(model, "dtype")
-    if is_float32 or not kernels.skips_documents(device, model.scales.attention_cap):
+    if not run.model.skips_documents(device):
         return run
-    work = partial(_count_epoch_flops, run, model, tokens)
+    work = partial(_count_epoch_flops, run, tokens)
     if work(share=True) <= work(share=False):
         return run
     options = dataclasses.replace(run.data, share_prefixes=False)
     return dataclasses.replace(run, data=options)
 
 
-def _count_epoch_flops(
-    run: config.Run, model: config.GPT, tokens: data.Tokens, *, share: bool
-) -> float:
+def _count_epoch_flops(run: config.Run, tokens: data.Tokens, *, share: bool) -> float:
     """Counts the FLOPs of an epoch of the main corpus, with causal attention."""
     flags = tokens.flags("train")
-    assert flags is not None
+    flops_per_token = build_model(run.model, tokens.tokenizer.vocab_size).flops
+    assert flags is not None and flops_per_token is not None
     length = run.seq_len
     examples, packed = prefixes.pack_examples(
         tokens.train, flags, length, run.data.overlong, share
     )
     positions = packed.sequences * length
-    matmuls = gpt.train_flops_per_token(model, 0)
-    attention_per_key = gpt.train_flops_per_token(model, 1) - matmuls
+    matmuls = flops_per_token(0)
+    attention_per_key = flops_per_token(1) - matmuls
     if run.lora.rank:  # a frozen matrix has no gradient, which is one matmul in three
         matmuls *= 2 / 3
     logits = positions * length / 2
