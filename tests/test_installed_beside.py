@@ -120,4 +120,5 @@ def test_pip_replaces_nothing_and_both_programs_run(name, tmp_path):
 
     assert before - after == set()
     assert run("-c", environment.program) == result
-    installed.run_commands(tmp_path, python)
+    commands = installed.COMMANDS + installed.FURTHER_COMMANDS
+    installed.run_commands(tmp_path, python, commands)
