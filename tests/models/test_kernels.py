@@ -201,7 +201,8 @@ def test_documents_have_the_offsets_that_cudnn_expects():
 def test_tokamax_gets_the_same_mask_and_cap(kind):
     qkv, mask, dense = draw_case(kind, 11, window=3)
     attend = partial(mosaic.attend, implementation="xla")
-    check(attend, [x.astype(jnp.bfloat16) for x in qkv], mask, dense, 2.0, 0.03)
+    with jax.numpy_rank_promotion("allow"):  # JAX's default, which tokamax needs
+        check(attend, [x.astype(jnp.bfloat16) for x in qkv], mask, dense, 2.0, 0.03)
 
 
 @pytest.mark.slow

@@ -41,7 +41,7 @@ class Mask:
         if self.key_lengths_b is not None:
             conditions.append((keys_1s < self.key_lengths_b[:, None])[:, None])
         if self.allowed_bts is not None:
-            conditions.append(self.allowed_bts[:, queries_t])
+            conditions.append(jnp.asarray(self.allowed_bts)[:, queries_t])
         return functools.reduce(jnp.logical_and, conditions)
 
     def _limit_causal_mask(self, queries_t: Array, keys_1s: Array) -> list[Array]:

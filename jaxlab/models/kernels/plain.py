@@ -36,11 +36,10 @@ def attend(
         return attend_queries(q_bthe, jnp.arange(t))
     size = -(-t // blocks)
     queries_nt = jnp.minimum(jnp.arange(blocks * size), t - 1).reshape(blocks, size)
+    q_nbthe = jnp.moveaxis(jnp.take(q_bthe, queries_nt, axis=1), 1, 0)
     # Without remat, the backward pass would store the logits of all blocks.
-    out_nbthe = jax.lax.map(
-        jax.checkpoint(lambda block_t: attend_queries(q_bthe[:, block_t], block_t)),
-        queries_nt,
-    )
+    attend_block = jax.checkpoint(lambda block: attend_queries(*block))
+    out_nbthe = jax.lax.map(attend_block, (q_nbthe, queries_nt))
     return jnp.moveaxis(out_nbthe, 0, 1).reshape(b, -1, h, e)[:, :t]
 
 
