@@ -6,7 +6,9 @@ import re
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import pytest
+from gymnasium import spaces
 from jax.sharding import NamedSharding, PartitionSpec
 
 from jaxlab import config
@@ -16,6 +18,7 @@ from jaxlab.models.kernels import dispatch, grouped_matmul, selection
 from jaxlab.models.vlm import vision_encoder
 from jaxlab.overlap._compat import absent_gpu_options
 from jaxlab.overlap.analysis import aot
+from jaxlab.rl.config import VLMPolicy
 from tests.models.support.work import abstract, count_work, open_gpu
 from tests.support.cases import campaign
 
@@ -219,6 +222,24 @@ def test_the_vision_encoder_stores_no_logits():
     with aot.trace_for(mesh):
         work = count_work(jax.jit(gradient).trace(*abstract((params, patches), mesh)))
     assert (work["forward"], work["backward"], work["logits"]) == (2, 2, 0)
+
+
+@pytest.mark.parametrize("method", ["act", "score"])
+def test_a_vlm_policy_stores_no_logits_at_an_odd_length(method):
+    image = spaces.Box(0, 255, (96, 96, 3), np.uint8)
+    space = {"image": image, "instruction": spaces.Box(0, 9, (200,), np.int32)}
+    text = dict(layers=1, width=128, heads=2, max_new_tokens=8, dtype="bfloat16")
+    vision = dict(vision_layers=1, vision_width=128, vision_heads=2)
+    policy = VLMPolicy(**text, **vision).build(space)
+    params = jax.eval_shape(policy.init, jax.random.key(0))
+    inputs = [np.zeros((1, *image.shape), np.uint8), np.ones((1, 200), np.int32)]
+    if method == "act":
+        inputs += [jax.eval_shape(lambda: jax.random.split(jax.random.key(0), 1)), 1.0]
+    else:
+        inputs += [np.ones((1, 8), np.int32), np.ones((1, 8), bool)]
+    with aot.trace_for(open_gpu()):
+        work = count_work(jax.jit(getattr(policy, method)).trace(params, *inputs))
+    assert work["logits"] == 0 and work["forward"] >= 2
 
 
 @pytest.mark.parametrize("axes", [{}, {"data": 2, "tensor": 2}])

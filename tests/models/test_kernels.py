@@ -11,7 +11,7 @@ import pytest
 from jaxlab.config import MeshShape
 from jaxlab.data import PrefixTree
 from jaxlab.models import kernels
-from jaxlab.models.kernels import Mask, cudnn, mosaic, plain, verification
+from jaxlab.models.kernels import Mask, cudnn, dispatch, mosaic, plain, verification
 from jaxlab.parallel import make_mesh
 from tests.support.cases import slow_after
 
@@ -183,6 +183,17 @@ def test_offsets_for_cudnn_change_nothing(kind, t, window):
         flash_with_offsets=flash_with_offsets_by_xla,
     )
     check(attend, *draw_case(kind, t, window=window))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["tree", "prefill"])
+def test_each_gpu_gets_its_shard_of_the_mask(monkeypatch, kind):
+    attend = partial(cudnn.attend, flash=flash_by_xla)
+    monkeypatch.setitem(dispatch.GPU_KERNELS, "cudnn", attend)
+    monkeypatch.setattr(dispatch, "get_target_platform", lambda: "gpu")
+    monkeypatch.setattr(dispatch, "_choose_kernel", lambda *_: "cudnn")
+    with jax.set_mesh(make_mesh(MeshShape(data=4, tensor=2))):
+        check(kernels.attention, *draw_case(kind, 21, window=5, b=4))
 
 
 def test_documents_have_the_offsets_that_cudnn_expects():

@@ -13,6 +13,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 from jaxlab import config
 from jaxlab.errors import ConfigError
 from jaxlab.models import gpt
+from jaxlab.models.kernels import grouped_matmul
 from jaxlab.models.moe import Experts, _apply_experts, sort_into_blocks
 from jaxlab.parallel.host_batch import batch_sharding
 from jaxlab.parallel.mesh import partition_spec
@@ -63,6 +64,30 @@ def test_manual_collectives_match_one_device():
     params, batch = weights(model), make_batch()
     got = manual_gradient(model, mesh_of(fsdp=2, tensor=2))(params, batch)
     close(got, on_one_device(model)(params, batch), 2e-5)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("manual", [False, True])
+def test_each_device_sorts_its_rows_for_a_grouped_matmul(monkeypatch, manual):
+    """`jax.lax.ragged_dot` stands for the GPU's kernel."""
+    model = config.resolve_model(MIXTURE, 64)
+    params, batch, mesh = weights(model), make_batch(), mesh_of(fsdp=2, tensor=2)
+    expected = on_one_device(model)(params, batch)
+    calls = []
+
+    def kernel(*arguments):
+        calls.append(arguments[1].shape)
+        return jax.lax.ragged_dot(*arguments)
+
+    monkeypatch.setattr(grouped_matmul, "find_kernel", lambda *_: kernel)
+    if manual:
+        got = manual_gradient(model, mesh)(params, batch)
+    else:
+        with jax.set_mesh(mesh):
+            rows = jax.device_put(batch, batch_sharding(mesh))
+            got = on_one_device(model)(params, rows)
+    close(got, expected, 2e-5)
+    assert set(calls) == {(6, 32, 32)}  # half of the hidden width
 
 
 @pytest.mark.slow

@@ -57,6 +57,7 @@ class _Case(NamedTuple):
     softcap: float | None
     is_per_device: bool
     """Whether each device can call the kernel on a shard of its own."""
+    has_manual_axes: bool
 
 
 def attention(
@@ -106,6 +107,7 @@ def skips_documents(device: Any, softcap: float | None) -> bool:
 def _attend_on_gpu(
     qkv: tuple[Array, ...], mask: Mask, scale: float, softcap: float | None
 ) -> Array:
+    mesh = jax.sharding.get_abstract_mesh()
     b = len(qkv[0])
     is_per_device = per_device.shards_evenly(b, qkv[1].shape[2])
     case = _Case(
@@ -113,10 +115,10 @@ def _attend_on_gpu(
         selection.to_shapes(mask),
         softcap,
         is_per_device or per_device.is_one_device(),
+        bool(mesh.manual_axes),
     )
     name = _choose_kernel(get_target_device(), case, selection.read_disabled())
     attend = partial(GPU_KERNELS.get(name, plain.attend), scale=scale, softcap=softcap)
-    mesh = jax.sharding.get_abstract_mesh()
     # Unlike a Pallas kernel, cuDNN's declares how its results vary over manual axes.
     is_local = mesh.size == 1 or (
         mesh.are_all_axes_manual and name != "mosaic_attention"
@@ -168,8 +170,7 @@ def _find_obstacle(name: str, device: Any, case: _Case) -> str | None:
 def _find_mesh_obstacle(name: str, case: _Case) -> str | None:
     """Returns why a kernel cannot run on the current mesh, or None."""
     # JAX partitions cuDNN's call by itself, but not if only some axes are manual.
-    is_automatic = not jax.sharding.get_abstract_mesh().manual_axes
-    if case.is_per_device or (name == "cudnn" and is_automatic):
+    if case.is_per_device or (name == "cudnn" and not case.has_manual_axes):
         return None
     return "no mesh divides the batch and the KV heads evenly among the devices"
 
