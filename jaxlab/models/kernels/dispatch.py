@@ -35,12 +35,7 @@ GPU_KERNELS: dict[str, Callable[..., Array]] = {
     "mosaic_attention": mosaic.attend,
 }
 """The kernels by name, from the fastest."""
-KERNEL_PRIMITIVES = (
-    "dot_product_attention_fwd",
-    "pallas_call",
-    "mpmd_map",
-    "call_hi_primitive",
-)
+KERNEL_PRIMITIVES = ("dot_product_attention_fwd", "pallas_call", "mpmd_map")
 """The beginnings of the names of the JAX primitives that call a kernel."""
 FEW_KEYS = 16
 """With so few keys, as in a model's `init`, the logits are smaller than the queries."""
@@ -92,9 +87,11 @@ def attention(
     return plain.attend(*qkv, mask, scale=factor, softcap=softcap)
 
 
-def is_kernel_result(primitive: Any, *_: Any, **__: Any) -> bool:
+def is_kernel_result(primitive: Any, *_: Any, **params: Any) -> bool:
     """A remat policy that saves the results of fused kernels."""
-    return primitive.name.startswith(KERNEL_PRIMITIVES)
+    # Recent releases of tokamax hide their kernels in a primitive that holds an object.
+    is_tokamax = any(type(x).__module__.startswith("tokamax") for x in params.values())
+    return is_tokamax or primitive.name.startswith(KERNEL_PRIMITIVES)
 
 
 def skips_documents(device: Any, softcap: float | None) -> bool:

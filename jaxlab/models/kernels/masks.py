@@ -5,6 +5,7 @@ Shape suffixes: b batch, t queries, s keys.
 
 import functools
 from dataclasses import dataclass, field
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -24,12 +25,13 @@ class Mask:
     """Whether query i attends only to the keys up to i."""
     window: int | None = field(default=None, metadata={"static": True})
     """The sliding window of a causal mask, the current token included."""
-    segments_bt: Int[Array, "b t"] | PrefixTree | None = None
-    """The segment ids of a causal mask, which attention does not cross, or a tree."""
-    key_lengths_b: Int[Array, " b"] | None = None
+    segments_bt: Any = None
+    """The integer ids of a causal mask's segments, which attention does not cross, or a
+    `PrefixTree`."""
+    key_lengths_b: Any = None
     """The number of keys before a sequence's padding."""
-    allowed_bts: Bool[Array, "#b t s"] | None = None
-    """Any further condition."""
+    allowed_bts: Any = None
+    """Any further condition, as booleans; the batch may be 1."""
 
     def to_dense(self, queries_t: Array, keys: int) -> Bool[Array, "_ t s"]:
         """Returns the mask's rows for the queries with these indices."""

@@ -50,7 +50,7 @@ def _add_work(total, jaxpr, scope, times, devices):
             total["gathered"] += times * devices * math.prod(shapes[-1])
         elif name.startswith("dot_product_attention"):
             total["backward" if "bwd" in name else "forward"] += times
-        elif name == "call_hi_primitive":
+        elif hasattr(eqn.params.get("_prim"), "op"):
             _add_tokamax_call(total, eqn, shapes, times, devices)
         for inner, factor, spread in _list_subprograms(eqn):
             _add_work(total, inner, own_scope, times * factor, devices * spread)
