@@ -148,11 +148,11 @@ def test_large_logits_are_computed_in_blocks(monkeypatch, kind):
     monkeypatch.setattr(plain, "MAX_LOGITS", 100)
     qkv, mask, dense = draw_case(kind, 11, window=5)
     check(kernels.attention, qkv, mask, dense)
-    gradient = jax.grad(lambda q: kernels.attention(q, *qkv[1:], mask).sum())
+    gradient = jax.grad(lambda qkv: kernels.attention(*qkv, mask).sum())
     logits = f"f32[2,2,2,11,{dense.shape[2]}]"
-    assert logits not in str(jax.make_jaxpr(gradient)(qkv[0]))
+    assert logits not in str(jax.make_jaxpr(gradient)(qkv))
     monkeypatch.undo()
-    assert logits in str(jax.make_jaxpr(lambda q: gradient(q))(qkv[0]))
+    assert logits in str(jax.make_jaxpr(lambda x: gradient(x))(qkv))
 
 
 def test_fully_masked_query_is_finite():
