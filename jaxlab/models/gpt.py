@@ -330,7 +330,14 @@ class GPT(nn.Module):
             x_btd = _add_deepstack(added_nbtd, i, x_btd)
         return x_btd, cache
 
-    def _apply_cached_blocks(self, added_nbtd, x_btd, caches, rope, *shared):
+    def _apply_cached_blocks(
+        self,
+        added_nbtd: Array | None,
+        x_btd: Array,
+        caches: Any,
+        rope: Mapping[str, Any],
+        *shared: Any,
+    ) -> tuple[Array, Any]:
         """Applies each layer with a cache of its own, so it unrolls a `scan` too."""
         c = self.model
         params = nn.unbox(self.variables["params"])

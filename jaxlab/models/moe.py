@@ -13,6 +13,7 @@ shards; m tokens per shard, k experts per token, r = m k; n experts, s blocks, c
 capacity, q sorted rows: r, or s c with blocks.
 """
 
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -107,7 +108,13 @@ class Experts(nn.Module):
         return scatter_sequence(y_gpmd.sum(1).reshape(x_btd.shape), self.by_hand)
 
 
-def _vmap_over_shards(apply_experts, matrices, x_gpmd, choice_gmk, prob_gmk):
+def _vmap_over_shards(
+    apply_experts: Callable[..., Array],
+    matrices: Sequence[Array],
+    x_gpmd: Array,
+    choice_gmk: Array,
+    prob_gmk: Array,
+) -> Array:
     """Calls `apply_experts` for each shard, and leaves the partitioning to XLA."""
     apply_experts = jax.vmap(apply_experts, (0, 0, None, None))
     matrix_axis = None
@@ -120,11 +127,17 @@ def _vmap_over_shards(apply_experts, matrices, x_gpmd, choice_gmk, prob_gmk):
     )
 
 
-def _map_over_devices(apply_experts, matrices, x_gpmd, choice_gmk, prob_gmk):
+def _map_over_devices(
+    apply_experts: Callable[..., Array],
+    matrices: Sequence[Array],
+    x_gpmd: Array,
+    choice_gmk: Array,
+    prob_gmk: Array,
+) -> Array:
     """Calls `apply_experts` on each device's shard, since XLA cannot split a kernel."""
     g, p = x_gpmd.shape[:2]
 
-    def apply_to_shard(*arguments):
+    def apply_to_shard(*arguments: Array) -> Array:
         *operands, choice_1mk = arguments
         x_md, prob_mk, *matrices = (x[0, 0, 0] for x in operands)
         return apply_experts(matrices, x_md, choice_1mk[0], prob_mk)[None, None, None]
@@ -140,10 +153,17 @@ def _map_over_devices(apply_experts, matrices, x_gpmd, choice_gmk, prob_gmk):
     return per_device.map_over_devices(apply_to_shard, operands, choice_gmk)[:, 0]
 
 
-def _apply_experts(activation, kernel, matrices, x_md, choice_mk, prob_mk):
+def _apply_experts(
+    activation: Callable[[Array], Array],
+    kernel: grouped_matmul.GroupedMatmul | None,
+    matrices: Sequence[Array],
+    x_md: Array,
+    choice_mk: Array,
+    prob_mk: Array,
+) -> Array:
     """Dispatches tokens to their experts and combines the outputs.
 
-    `kernel` is a `GroupedMatmul`, or None for padded blocks.
+    Without a `kernel`, the rows are multiplied in padded blocks.
     """
     gate_ndf, up_ndf, down_nfd = matrices
     choice_r = choice_mk.reshape(-1)
@@ -156,10 +176,7 @@ def _apply_experts(activation, kernel, matrices, x_md, choice_mk, prob_mk):
         row_q = jnp.argsort(choice_r)
         slot_r = jnp.argsort(row_q)  # the inverse permutation
         sizes_n = jax.nn.one_hot(choice_r, len(gate_ndf), dtype=jnp.int32).sum(0)
-
-        def multiply(x_qd, w_ndf):
-            return kernel(x_qd, w_ndf, sizes_n)
-
+        multiply = partial(kernel, sizes_n=sizes_n)
     x_rd = jnp.repeat(x_md, choice_mk.shape[1], axis=0)
     x_qd = _permute_rows(x_rd, row_q, slot_r)
     h_qf = activation(multiply(x_qd, gate_ndf)) * multiply(x_qd, up_ndf)
@@ -184,7 +201,7 @@ _permute_rows.defvjp(
 
 
 @jax.checkpoint
-def _multiply_blocks(x_qd, w_ndf, expert_s):
+def _multiply_blocks(x_qd: Array, w_ndf: Array, expert_s: Array) -> Array:
     """Multiplies each block by its expert's matrix; the gather is rematerialized."""
     x_scd = x_qd.reshape(len(expert_s), -1, x_qd.shape[1])
     return jnp.einsum("scd,sdf->scf", x_scd, w_ndf[expert_s]).reshape(len(x_qd), -1)

@@ -31,6 +31,11 @@ from tests.support.cases import campaign
 MIXTURE = dataclasses.replace(SMALL, layers=1, experts=6, experts_per_token=2)
 
 
+def multiply_groups(x_rd, w_ndf, sizes_n):
+    """Stands for the GPU's kernel."""
+    return jax.lax.ragged_dot(x_rd, w_ndf, sizes_n)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "sizes", [dict(fsdp=2, tensor=2), campaign(dict(tensor=4)), campaign(dict(data=4))]
@@ -69,15 +74,14 @@ def test_manual_collectives_match_one_device():
 @pytest.mark.slow
 @pytest.mark.parametrize("manual", [False, True])
 def test_each_device_sorts_its_rows_for_a_grouped_matmul(monkeypatch, manual):
-    """`jax.lax.ragged_dot` stands for the GPU's kernel."""
     model = config.resolve_model(MIXTURE, 64)
     params, batch, mesh = weights(model), make_batch(), mesh_of(fsdp=2, tensor=2)
     expected = on_one_device(model)(params, batch)
     calls = []
 
-    def kernel(*arguments):
-        calls.append(arguments[1].shape)
-        return jax.lax.ragged_dot(*arguments)
+    def kernel(x_rd, w_ndf, sizes_n):
+        calls.append(w_ndf.shape)
+        return multiply_groups(x_rd, w_ndf, sizes_n)
 
     monkeypatch.setattr(grouped_matmul, "find_kernel", lambda *_: kernel)
     if manual:
@@ -162,7 +166,7 @@ def test_each_row_is_in_one_block_of_its_expert(choice, rows):
     np.testing.assert_array_equal(np.asarray(blocks.expert_s)[slots // size], choice)
 
 
-@pytest.mark.parametrize("kernel", [None, jax.lax.ragged_dot])
+@pytest.mark.parametrize("kernel", [None, multiply_groups])
 def test_routed_values_and_gradients_equal_those_of_dense_experts(kernel):
     rng = np.random.default_rng(0)
     matrices = tuple(rng.normal(size=x) for x in [(3, 2, 4), (3, 2, 4), (3, 4, 2)])

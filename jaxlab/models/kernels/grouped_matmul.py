@@ -21,8 +21,8 @@ from jaxlab.parallel.mesh import get_target_platform
 
 NAME = "mosaic_matmul"
 
-GroupedMatmul = Callable[[Array, Array, Array], Array]
-"""`(x_rd, w_ndf, sizes_n) -> y_rf`, as `jax.lax.ragged_dot`."""
+GroupedMatmul = Callable[..., Array]
+"""`(x_rd, w_ndf, sizes_n=...) -> y_rf`, which computes `jax.lax.ragged_dot`."""
 
 
 def find_kernel(
