@@ -73,9 +73,10 @@ def lower_gradient(
     gradient = jax.grad(total, (0, 1, 2))
     with tracing(mesh):
         if manual_axes:
-            rows = PartitionSpec("data")
+            heads = by_head.spec if "tensor" in manual_axes else rows.spec
+            in_specs = (heads, heads, heads, *[rows.spec] * segments)
             gradient = jax.shard_map(
-                gradient, in_specs=rows, out_specs=rows, axis_names=manual_axes
+                gradient, in_specs=in_specs, out_specs=heads, axis_names=manual_axes
             )
         return jax.jit(gradient).lower(q, k, k, *segment_args)
 
