@@ -320,9 +320,7 @@ def stream_text(
     Examples:
         >>> import jax
         >>> from jaxlab import config, data, inference, models
-        >>> from jaxlab.models.generate import choose_param_dtype
-    from jaxlab.system.device_specs import choose_dtype
-    from jaxlab.models import hf
+        >>> from jaxlab.models import hf
         >>> sizes = config.GPT(layers=1, width=16, heads=2).resolved(vocab=257)
         >>> params = models.init_params(sizes, jax.random.key(0))
         >>> hf.save("model", sizes, params, data.byte_tokenizer())

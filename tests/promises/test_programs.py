@@ -19,7 +19,9 @@ from tests.support.markdown import join_python_blocks
 HERE = Path(__file__).parent
 RELEASED = json.loads((HERE / "last_release.json").read_text())
 
-BREAKS: dict[str, tuple[str, ...]] = {}
+BREAKS: dict[str, tuple[str, ...]] = {
+    "`JAX_CUDA_VISIBLE_DEVICES`": ("JAX_CUDA_VISIBLE_DEVICES is gone",),
+}
 """By the changelog's words for a break, patterns for the lines of `broken`."""
 
 

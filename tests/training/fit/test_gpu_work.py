@@ -43,7 +43,8 @@ def check_least_work(run, mesh):
         work = count_work(program.step.trace(program.abstract, batch))
     c = program.run.model
     attention = 2 * (c.heads + c.kv_heads) * c.head_dim
-    weights = c.layers * c.width * (attention + 3 * c.mlp)
+    mlp = (2 if c.activation == "gelu" else 3) * c.mlp
+    weights = c.layers * c.width * (attention + mlp)
     assert work["flops"] == 6 * weights * run.batch_size * run.seq_len
     assert work["forward"] == work["backward"] == c.layers * run.grad_accum_steps
     assert work["logits"] == 0
