@@ -28,11 +28,10 @@ VOCAB = 512
 @pytest.fixture
 def tiny_size(monkeypatch):
     """Gives Tunix a size with E2B's features: per-layer inputs and shared keys."""
-    if importlib.util.find_spec("qwix") is None:
-        # Tunix is installed without the dependencies that its `__init__` imports.
-        package = types.ModuleType("tunix")
-        package.__path__ = importlib.util.find_spec("tunix").submodule_search_locations
-        monkeypatch.setitem(sys.modules, "tunix", package)
+    # Tunix is installed without the dependencies that its `__init__` imports.
+    package = types.ModuleType("tunix")
+    package.__path__ = importlib.util.find_spec("tunix").submodule_search_locations
+    monkeypatch.setitem(sys.modules, "tunix", package)
     # Importing it turns this flag off; it is restored afterwards.
     with flax.config.temp_flip_flag("always_shard_variable", False):
         gemma = importlib.import_module("tunix.models.gemma4.model")
