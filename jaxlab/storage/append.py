@@ -1,5 +1,9 @@
-"""Appending in a bucket, whose objects cannot grow: buffer, and upload in a thread."""
+"""Files for logs, which keep what they cannot store yet, and store it later.
 
+A bucket's objects cannot grow, so there a thread uploads the new bytes.
+"""
+
+import io
 import threading
 import time
 from collections.abc import Callable
@@ -15,6 +19,40 @@ MIN_SECONDS = 10.0
 """Lower bound of the time between uploads, which is a twentieth of the stream's age."""
 MAX_SECONDS = 300.0
 """Upper bound of the time between uploads."""
+
+
+class AppendFile:
+    """A local file that outlasts a full disk: what `flush` cannot write stays pending.
+
+    `file` must be unbuffered, so that the number of written bytes is known.
+    """
+
+    def __init__(self, file: io.FileIO) -> None:
+        self._file = file
+        self._pending = bytearray()
+        self._is_delayed = False
+
+    def write(self, data: bytes | str) -> None:
+        """Appends to the pending bytes."""
+        self._pending += data.encode() if isinstance(data, str) else data
+
+    def flush(self) -> None:
+        """Writes the pending bytes if it can, and warns when that starts to fail."""
+        try:
+            self._write_pending()
+        except OSError as error:
+            if not self._is_delayed:
+                logger.warning(f"warning: {self._file.name} is delayed: {error}")
+        self._is_delayed = bool(self._pending)
+
+    def close(self) -> None:
+        """Writes the rest, or raises OSError."""
+        with self._file:
+            self._write_pending()
+
+    def _write_pending(self) -> None:
+        while self._pending:
+            del self._pending[: self._file.write(self._pending)]
 
 
 class AppendStream:

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from jaxlab.errors import UserError
-from jaxlab.storage.append import AppendStream
+from jaxlab.storage.append import AppendFile, AppendStream
 from jaxlab.storage.files import write_bytes
 from jaxlab.storage.paths import AnyPath, BucketPath
 
@@ -39,7 +39,7 @@ def open_event_file(folder: AnyPath) -> Any:
     stamp = max([int(time.time()), *(s + 1 for s in stamps)])
     name = f"events.out.tfevents.{stamp:010d}.{socket.gethostname()}.{os.getpid()}"
     if isinstance(folder, Path):
-        return open(folder / name, "xb")
+        return AppendFile(io.FileIO(folder / name, "x"))
     count = 0
 
     def upload(records: bytes) -> None:

@@ -3,7 +3,8 @@
 Events use TensorBoard's own record format and protos, without TensorFlow or torch. (Its
 EventFileWriter imports TensorFlow if installed, so the underlying RecordWriter is
 used.) In a local folder every call flushes, so a killed process loses nothing it has
-logged. In a bucket a thread uploads from time to time, and `Writer.flush` at once.
+logged, and what a full disk refuses is written by a later call. In a bucket a thread
+uploads from time to time, and `Writer.flush` at once.
 
 A resumed run rolls both files back to its resume step: later rows are removed from
 `metrics.jsonl`, and later events are hidden. A SessionLog START event also
@@ -25,7 +26,7 @@ import numpy as np
 from jaxlab import storage
 from jaxlab.errors import UserError
 from jaxlab.storage import AnyPath
-from jaxlab.storage.append import AppendStream
+from jaxlab.storage.append import AppendFile, AppendStream
 from jaxlab.storage.event_files import open_event_file, roll_back_events
 from jaxlab.storage.summaries import encode_event, encode_summary
 
@@ -49,8 +50,8 @@ class Writer:
 
     def __init__(
         self,
-        rows: TextIO | AppendStream,
-        events: BinaryIO | AppendStream,
+        rows: TextIO | AppendFile | AppendStream,
+        events: BinaryIO | AppendFile | AppendStream,
         resume_step: int,
     ) -> None:
         self._rows = rows
@@ -214,7 +215,7 @@ def _open_rows(path: AnyPath, last_step: int, enabled: bool) -> Any:
     if not enabled:
         return open(os.devnull, "w")
     if isinstance(path, Path):
-        return open(path, "a", encoding="utf-8")
+        return AppendFile(io.FileIO(path, "a"))
     uploaded = kept.encode()
 
     def upload(lines: bytes) -> None:

@@ -389,3 +389,24 @@ def test_metrics_in_a_bucket_roll_back_without_changing_an_event_file(
     }
     (kept,) = before.keys() & after.keys() - {"metrics.jsonl"}
     assert before[kept] == after[kept]
+
+
+def test_metrics_that_a_full_disk_delays_are_written_whole(tmp_path):
+    program = """
+import resource, sys
+from jaxlab.training import metrics
+limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+with metrics.open_writer(sys.argv[1], None) as writer:
+    resource.setrlimit(resource.RLIMIT_FSIZE, (100, limits[1]))  # within a record
+    for step in range(1, 1000):
+        writer.scalars(step, {"train/loss": step})
+    resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+"""
+    command = [sys.executable, "-c", program, tmp_path]
+    result = subprocess.run(command, capture_output=True, text=True, check=True)
+    assert result.stderr.count("is delayed") == 2, "once for each file"
+    steps = list(range(1, 1000))
+    rows = read_jsonl(tmp_path / "metrics.jsonl")
+    assert [row["train/loss"] for row in rows] == steps
+    points = EventAccumulator(str(tmp_path)).Reload().Scalars("train/loss")
+    assert [point.value for point in points] == steps
