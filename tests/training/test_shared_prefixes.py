@@ -94,7 +94,8 @@ def test_a_stored_run_keeps_its_batches(run):
     assert shares(resume.pin_release(new))
 
 
-def test_an_open_batch_size_keeps_the_steps_of_an_epoch(run):
+def test_an_open_batch_size_keeps_the_steps_of_an_epoch(run, monkeypatch):
+    monkeypatch.setattr(rows, "MAX_ROWS_PER_STEP", 10**6)  # which has its own test
     tokens = load_tokens(run.data, run.data.corpus)
 
     def count_steps(run):

@@ -1,6 +1,7 @@
 """Adapts a run to the rows of its corpus: shared prefixes, and preference pairs."""
 
 import dataclasses
+import math
 from functools import partial
 from typing import Any
 
@@ -18,6 +19,10 @@ from jaxlab.training import resume
 
 MAX_SHARED_TOKENS = 2**27
 """More tokens of conversations share no prefixes, since each start reads them all."""
+MAX_ROWS_PER_STEP = 10
+"""It gives an epoch at least 0.8 of the steps that TRL's eight rows a step do."""
+AMPLE_STEPS = 200
+"""An epoch of this many steps may have more rows in each."""
 DPO_LR_DIVISOR = 10
 """DPO's gradient sums over an answer's tokens, and its optimum is near the base."""
 
@@ -127,15 +132,25 @@ def _count_epoch_flops(run: config.Run, tokens: data.Tokens, *, share: bool) -> 
 
 
 def fit_batch_size(run: config.Run, tokens: data.Tokens) -> config.Run:
-    """Halves an open batch size, until an epoch has about its steps without sharing."""
-    if not is_auto(run, "batch_size") or run.island or has_pairs(tokens):
+    """Halves an open batch size until an epoch has enough steps, if the devices allow.
+
+    That is about its steps without shared prefixes, and a step for every
+    `MAX_ROWS_PER_STEP` conversations or pairs, up to `AMPLE_STEPS`.
+    """
+    if not is_auto(run, "batch_size") or run.island:
         return run
     if (stored := resume.read_resumed_json(run)) is not None:
         return dataclasses.replace(run, batch_size=stored["batch"])
-    separate = data.count_sequences(tokens, run.seq_len, run.data.overlong)
-    wanted = run.batch_size * count_sequences(run, tokens) / separate
+    sequences = count_sequences(run, tokens)
+    largest = math.inf
+    if tokens.flags("train") is not None:
+        rows = tokens.meta["documents"]["train"]
+        largest = sequences / min(rows / MAX_ROWS_PER_STEP, AMPLE_STEPS)
+    if not has_pairs(tokens):
+        separate = data.count_sequences(tokens, run.seq_len, run.data.overlong)
+        largest = min(largest, 2**0.5 * run.batch_size * sequences / separate)
     size = int(run.batch_size)
     smallest = jax.device_count() * max(run.grad_accum_steps, 1)
-    while size % (2 * smallest) == 0 and size > 2**0.5 * wanted:
+    while size % (2 * smallest) == 0 and size > largest:
         size //= 2
     return dataclasses.replace(run, batch_size=size)
