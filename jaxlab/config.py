@@ -146,6 +146,9 @@ class Data:
     """compute a beginning that packed rows have in common, such as a system prompt,
     once for each sequence; it applies to the built-in model, and not on TPU, or on a
     GPU that has less work without it"""
+    allow_omissions: bool = field(default=False, kw_only=True)
+    """train although the chat template omits responses, their tool calls or their
+    reasoning, or although the rows have images, which the model does not see"""
     order_version: Literal[1, 2] = field(default=2, kw_only=True)
     """1: neighbors in the file share a sequence, and the JSON records of one line share
     a split; set when runs of jaxlab 0.7 and earlier resume"""

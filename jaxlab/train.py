@@ -127,7 +127,7 @@ def _run_steps(
 
         saves = final or _is_due(previous, step, run.checkpoint.every)
         evaluates = done or _is_due(previous, step, loop.schedule.every)
-        is_covered = evaluates and not loop.schedule.curve_batches
+        is_covered = done or (evaluates and not loop.schedule.curve_batches)
         if _is_due(previous, step, loop.schedule.curve_every) and not is_covered:
             loop.extend_curve(step, state)
         if evaluates:
@@ -156,7 +156,7 @@ def _evaluate(loop: Loop, step: int, state: State, saves: bool = False) -> None:
     if result.failure:  # unlike a snapshot, `jaxlab eval` can load a checkpoint
         loop.checkpointer.save(step, state, wait=True)
     if result.scores:
-        loop.metrics.write_eval(step, result)
+        loop.write_evaluation(step, result)
     if not loop.checkpointer.has_checkpoint(step):
         if saves:
             loop.checkpointer.save(step, state, scores=result.scores)
@@ -190,7 +190,7 @@ def _evaluate_base(loop: Loop, run: config.Run, state: State) -> None:
         if loop.schedule.curve_batches:
             loop.extend_curve(0, state)
     if result.scores:
-        loop.metrics.write_eval(0, result)
+        loop.write_evaluation(0, result)
     if result.failure:
         logger.warning(f"warning: at step 0, {result.failure}")
 

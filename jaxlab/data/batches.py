@@ -235,6 +235,7 @@ def eval_batches(
     spread: bool = True,
     max_sequences: int | None = None,
     share_prefixes: bool = False,
+    subsample: int | None = None,
 ) -> grain.MapDataset[Batch]:
     """Returns an unshuffled dataset that covers every target exactly once.
 
@@ -256,6 +257,8 @@ def eval_batches(
         max_sequences: like `limit`, but in sequences, so that the sample does not
             depend on `batch`. With both, the lower limit applies.
         share_prefixes: as in `train_batches`.
+        subsample: keep only this many of those batches' sequences, from all their
+            parts; None: all.
 
     Returns:
         Batches of shape [1, len(rows), length].
@@ -299,13 +302,16 @@ def eval_batches(
         size = min(size, limit * batch)
     if max_sequences is not None:
         size = min(size, max_sequences)
-    sample = _sample_sequences(sequences, size) if spread and size < sequences else None
+    sample = np.arange(size)
+    if spread and size < sequences:
+        sample = _sample_sequences(sequences, size)
+    if subsample is not None and subsample < size:
+        sample = sample[_sample_sequences(size, subsample)]
+        size = subsample
 
     def load(index: int) -> Batch:
         positions_1b = index * batch + rows_1b
-        indices_1b = positions_1b
-        if sample is not None:
-            indices_1b = sample.take(positions_1b, mode="clip")
+        indices_1b = sample.take(positions_1b, mode="clip")
         # The index `sequences` gives only padding.
         return gather(np.where(positions_1b < size, indices_1b, sequences))
 

@@ -77,7 +77,7 @@ RUN_MARKERS = (
 _SCRIPT_BYTES = 2**16
 """Text up to this size accompanies a data set, however few its conversations are."""
 
-READER_VERSION = 6
+READER_VERSION = 7
 """Stored with token files; raising it has cached conversations tokenized again."""
 
 DEBIAN_DOCS = Path("/usr/share/doc")

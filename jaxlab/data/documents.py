@@ -8,8 +8,9 @@ from jaxlab.data import id_columns, readers
 from jaxlab.data.chat import layouts, preferences
 from jaxlab.data.chat.messages import Messages
 from jaxlab.data.chat.template import Conversation
+from jaxlab.data.chat.tool_arguments import drop_padded_arguments
 from jaxlab.data.chat.turns import join_pair
-from jaxlab.data.report import UNUSED_PAIR, Report
+from jaxlab.data.report import OMITTED_MEDIA, UNUSED_PAIR, UNUSED_PREFIX, Report
 from jaxlab.data.splits import RowHash, hash_messages, hash_text
 from jaxlab.errors import UserError
 from jaxlab.storage import AnyPath
@@ -52,6 +53,10 @@ class ReadOptions(NamedTuple):
     """A column mapping, such as `("prompt=Frage", "response=Antwort")`."""
     split_by_line: bool = False
     """Whether the JSON records of one line share their name, as in jaxlab 0.7."""
+    joins_string_pairs: bool = False
+    """Whether a preference pair of three strings gets no chat template, as in 0.10."""
+    keeps_padded_arguments: bool = False
+    """Whether a tool's schema removes no nulls from its calls, as in 0.10."""
 
 
 def _describe_mismatch(kind: str, options: ReadOptions, names: Iterable[str]) -> str:
@@ -62,6 +67,11 @@ def _describe_mismatch(kind: str, options: ReadOptions, names: Iterable[str]) ->
             f"the {kind}s do not match --data.columns {' '.join(options.columns)}"
             f" (`jaxlab data`: --columns): name messages, or prompt and response,"
             f" {among}"
+        )
+    if preferences.find_pair_columns(dict.fromkeys(names), {}):
+        return (
+            f"the preference pair has no prompt {among}; name its {kind} with"
+            " --data.columns prompt=NAME (`jaxlab data`: --columns)"
         )
     return (
         f'no {kind} "{options.text_field}" {among}; name the text\'s with'
@@ -135,7 +145,7 @@ def _read_records(
             number = record.number
         row = record.values
         position = f"{unit} {record.line}"
-        notes = [f"unused column: {name}" for name in names or () if name not in row]
+        notes = [f"{UNUSED_PREFIX}{name}" for name in names or () if name not in row]
         try:
             texts = _convert_record(row, options, mapping, notes)
         except RecursionError:
@@ -147,6 +157,9 @@ def _read_records(
             error = _describe_mismatch(kind, options, names or row)
             where = file.path if names else f"{file.path}, {position}"
             raise readers.FormatError(f"{where}: {error}")
+        has_conversation = any(isinstance(text, Conversation) for text in texts)
+        if has_conversation and layouts.has_unused_media(notes):
+            notes.append(OMITTED_MEDIA)
         report.rows += 1
         report.add(notes, f"{file.name}, {position}")
         for text in texts:
@@ -175,7 +188,8 @@ def _convert_record(
     # A table of texts and conversations has empty cells for the other kind.
     if not has_text or (text in (None, "") and field == "text"):
         if _is_pair(row, mapping, notes):
-            pair = preferences.parse_pair(row, mapping, notes)
+            joins_strings = options.joins_string_pairs
+            pair = preferences.parse_pair(row, mapping, notes, joins_strings)
             render = partial(_render_conversation, options)
             return [*preferences.render_pair(pair, render, notes)] if pair else None
         messages = layouts.parse_conversation(row, mapping, notes)
@@ -217,6 +231,8 @@ def _is_pair(
 def _render_conversation(
     options: ReadOptions, messages: Messages, notes: list[str]
 ) -> list[str]:
+    if not options.keeps_padded_arguments:
+        drop_padded_arguments(messages)
     render = options.render or join_pair
     if (texts := render(messages, notes)) is None:
         raise UserError(

@@ -3,7 +3,8 @@
 Readers describe a record by notes, one line each. `IN_THE_LOSS`, `AS_CONTEXT` and
 `dropped response: REASON` together occur once for each response. The others are
 `dropped row: REASON`, `dropped: WHAT`, `converted: WHAT`, `unknown role: WHICH` and
-`unused column: NAME`.
+`unused column: NAME`. A further note `omitted: WHAT` marks the loss of something that
+the record teaches, for which the trainer refuses the corpus.
 """
 
 import dataclasses
@@ -26,7 +27,15 @@ PAIR_ROW_START = 4
 IN_THE_LOSS = "response in the loss"
 AS_CONTEXT = "response as context"
 UNUSED_PAIR = "dropped: a preference pair, as the row has a response besides"
-_UNUSED = "unused column: "
+UNUSED_PREFIX = "unused column: "
+OMITTED_PREFIX = "omitted: "
+OMITTED_FIELDS = {
+    "content": f"{OMITTED_PREFIX}responses",
+    "reasoning_content": f"{OMITTED_PREFIX}reasoning traces",
+    "tool_calls": f"{OMITTED_PREFIX}tool calls",
+}
+"""The note for each field of a response, if it is meant for the loss and not in it."""
+OMITTED_MEDIA = f"{OMITTED_PREFIX}images or other media"
 _MAX_NOTES = 200  # notes quote the data, so there could be as many as records
 _EXAMPLE_TOKENS = 2**16
 _EXAMPLE_PARTS = 8
@@ -49,7 +58,8 @@ class Report:
     def add(self, notes: Iterable[str], where: str, count: int = 1) -> None:
         """Counts the notes on one record."""
         for note in notes:
-            if note not in self.notes and len(self.notes) >= _MAX_NOTES:
+            is_surplus = note not in self.notes and len(self.notes) >= _MAX_NOTES
+            if is_surplus and not note.startswith(OMITTED_PREFIX):
                 kind, colon, _ = note.partition(": ")
                 note = f"{kind}: others" if colon else note
             self.notes[note] += count
@@ -89,8 +99,8 @@ class Report:
             yield totals.format(*responses)
         columns = []
         for note, count in sorted(self.notes.items()):
-            if note.startswith(_UNUSED):
-                columns.append(f"{note.removeprefix(_UNUSED)} ({count:,})")
+            if note.startswith(UNUSED_PREFIX):
+                columns.append(f"{note.removeprefix(UNUSED_PREFIX)} ({count:,})")
             elif note not in (IN_THE_LOSS, AS_CONTEXT):
                 yield f"{note} ({count:,}, first in {self.first[note]})"
         if columns:

@@ -23,6 +23,7 @@ FORMS = {
     "implicit": (IMPLICIT, ()),
     "capitals": ({"Chosen": [ASK, GOOD], "Rejected": [ASK, BAD]}, ()),
     "repeated": ({"prompt": "Hello", **IMPLICIT}, ()),
+    "TRL's strings": ({"prompt": "Hello", "chosen": "Ahoy", "rejected": "No"}, ()),
     "strings": ({"question": "Hello", "chosen": "Ahoy", "rejected": "No"}, ()),
     "llama-factory": ({"conversations": [ASK], "chosen": GOOD, "rejected": BAD}, ()),
     "openai": (
@@ -87,11 +88,11 @@ def test_each_form_gives_the_same_pair_in_each_format(tmp_path, render, form):
         {"chosen": "The sky is blue.", "rejected": "The sky is black."},
     ],
 )
-def test_texts_are_joined_without_a_template(tmp_path, render, row):
-    for renderer in render, None:
-        [(_, text)] = read_corpus(
-            write_rows(tmp_path / "a.jsonl", [row]), render=renderer
-        )
+def test_texts_are_joined_for_a_base_model_or_without_a_prompt(tmp_path, render, row):
+    file = write_rows(tmp_path / "a.jsonl", [row])
+    as_in_0_10 = {"render": render, "joins_string_pairs": True}
+    for options in as_in_0_10, {"render": None if "prompt" in row else render}, {}:
+        [(_, text)] = read_corpus(file, **options)
         assert describe(text) == [("The sky is", " blue."), ("The sky is", " black.")]
 
 
@@ -145,7 +146,7 @@ def test_pairs_cannot_be_mixed_with_other_rows(tmp_path):
 def test_a_prompt_in_an_unknown_column_is_not_ignored(tmp_path, render):
     row = {"Frage": "Hello", "chosen": "Ahoy", "rejected": "No"}
     file = write_rows(tmp_path / "a.jsonl", [row])
-    with pytest.raises(UserError, match="among Frage, .* prompt=NAME"):
+    with pytest.raises(UserError, match="no prompt among Frage, .* prompt=NAME"):
         read_corpus(file, render=render)
     [(_, text)] = read_corpus(file, render=render, columns=["prompt=Frage"])
     assert "Hello" in text.rejected

@@ -4,9 +4,10 @@ import numpy as np
 import pytest
 
 from jaxlab import data
-from jaxlab.data import chat, corpora
+from jaxlab.data import chat
 from jaxlab.data.chat.turns import Renderer
 from jaxlab.data.report import Report
+from jaxlab.data.token_files import earlier_readers
 from jaxlab.errors import UserError
 from tests.data.support.chat import TEMPLATES, make_tokenizer, write_rows
 from tests.data.support.corpora import read_corpus
@@ -112,7 +113,7 @@ def test_cache_with_rows_that_were_wrapped_again_is_renewed(tmp_path, monkeypatc
     write_rows(tmp_path / "a.jsonl", [ROW] * 4)
     write_rows(tmp_path / "b.jsonl", [{"prompt": "Hello", "completion": "Ahoy"}] * 4)
     with monkeypatch.context() as release:
-        release.setattr(corpora, "READER_VERSION", 4)
+        release.setattr(earlier_readers, "EARLIER_READER", 4)
         release.setattr(Renderer, "_markup", None)
         wrapped = load("a.jsonl")
     renewed = load("a.jsonl")

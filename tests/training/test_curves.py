@@ -47,6 +47,21 @@ def test_any_run_gets_ten_points_for_a_tenth_of_its_work(seed):
         assert read / 3 <= run.steps / 10  # a forward pass is a third of a step
 
 
+@pytest.mark.parametrize("max_sequences", [None, 40])
+def test_points_read_all_parts_of_the_evaluated_sequences(max_sequences):
+    def list_starts(**options):
+        options |= {"length": 10, "batch": 4, "max_sequences": max_sequences}
+        batches = data.eval_batches(np.arange(1001), **options)
+        return [start for x in batches for start in x.inputs_abt[0, :, 0].tolist()]
+
+    evaluated = list_starts()
+    quarters = [
+        evaluated.index(x) * 4 // len(evaluated) for x in list_starts(subsample=4)
+    ]
+    assert quarters == [0, 1, 2, 3]
+    assert list_starts(subsample=200) == evaluated
+
+
 @pytest.mark.slow
 def test_training_loss_is_the_mean_since_the_last_point(tmp_path):
     losses = {}
@@ -81,6 +96,7 @@ def test_short_fine_tune_has_a_curve_and_ends_on_all_held_out_data(tmp_path):
     assert list(read_curve(run, "eval/quick_loss")) == list(range(0, 51, 5))
     curve = read_curve(run, "eval/loss")
     assert list(curve) == [0, 50]
+    assert read_curve(run, "eval/quick_loss")[50] == curve[50]
     loss, _, _ = training.held_out_loss(training.load_trained(run.out), run.data.corpus)
     assert curve[50] == pytest.approx(loss, abs=1e-5)
 
@@ -110,7 +126,7 @@ def test_first_point_may_share_its_step_with_a_snapshot(tmp_path):
     )
     lines = []
     train(run, lines.append)
-    assert list(read_curve(run, "eval/quick_loss")) == [5]
+    assert list(read_curve(run, "eval/quick_loss")) == [5, 7]
     assert not [line for line in lines if "snapshot" in line]
 
 

@@ -17,6 +17,7 @@ from jaxlab.data.chat.messages import (
     parse_message,
 )
 from jaxlab.data.readers import fold_name, get_field, is_message, match_column
+from jaxlab.data.report import OMITTED_MEDIA, UNUSED_PREFIX
 from jaxlab.errors import ConfigError, UserError, suggest_name
 
 CONVERSATION_COLUMNS = (
@@ -52,6 +53,7 @@ COLUMNS = {
 _MESSAGE_FIELDS = ("role", "content")
 _KEEP_COLUMNS = ("label", "kto_tag", "weight")
 """Columns in which false or 0 marks a response that must not be imitated."""
+_MEDIA_COLUMN = re.compile(r"(image|img|video|audio)s?(_?(path|url|file)s?)?")
 PREFERENCE_COLUMNS = (
     ("chosen", "rejected"),
     ("chosen_response", "rejected_response"),
@@ -199,7 +201,16 @@ def note_unused_columns(
     """Adds a note for each column that has a value and is not in `used`."""
     for name, value in row.items():
         if name not in used and not is_blank(value):
-            notes.append(f"unused column: {name}")
+            notes.append(f"{UNUSED_PREFIX}{name}")
+
+
+def has_unused_media(notes: Iterable[str]) -> bool:
+    """Returns whether a record's notes name an unused column of images or the like."""
+    return any(
+        _MEDIA_COLUMN.fullmatch(fold_name(note.removeprefix(UNUSED_PREFIX)))
+        for note in notes
+        if note.startswith(UNUSED_PREFIX)
+    )
 
 
 def _take_dialog(
@@ -334,5 +345,6 @@ def _truncate_at_unreadable(messages: Messages, notes: list[str]) -> None:
             notes.append(f"dropped: the messages from {reason}")
             replies = sum(m["role"] == "assistant" for m in messages[index:])
             notes += [f"dropped response: it has or follows {reason}"] * replies
+            notes += [OMITTED_MEDIA] if replies else []
             del messages[index:]
             return

@@ -64,7 +64,7 @@ class Messages(list[dict[str, Any]]):
     separator: str | None = None
     """Joins prompt and response without a chat template; None: one is required."""
     is_text: bool = False
-    """Whether they are joined so even if there is a template, as TRL joins a pair."""
+    """Whether they are joined so even if there is a template."""
 
 
 def is_blank(value: object) -> bool:

@@ -13,7 +13,7 @@ from jaxlab.data.chat.layouts import PREFERENCE_COLUMNS, as_turns, parse_convers
 from jaxlab.data.chat.messages import Messages, normalize_messages, parse_cell
 from jaxlab.data.chat.template import Conversation
 from jaxlab.data.readers import fold_name, get_field
-from jaxlab.data.report import IN_THE_LOSS
+from jaxlab.data.report import IN_THE_LOSS, OMITTED_PREFIX
 from jaxlab.errors import UserError
 
 
@@ -31,11 +31,21 @@ def find_pair_columns(
 
 
 def parse_pair(
-    row: Mapping[str, Any], columns: Mapping[str, str], notes: list[str]
+    row: Mapping[str, Any],
+    columns: Mapping[str, str],
+    notes: list[str],
+    joins_strings: bool = False,
 ) -> list[Messages] | None:
     """Returns the chosen and the rejected conversation; None if the record has no pair.
 
-    The arguments are those of `parse_conversation`.
+    Each is read as the same prompt with a `completion` would be. Two whole texts, which
+    only their common beginning divides into prompt and answer, get no chat template.
+
+    Args:
+        row: as in `parse_conversation`.
+        columns: as in `parse_conversation`.
+        notes: as in `parse_conversation`.
+        joins_strings: see `ReadOptions.joins_string_pairs`.
     """
     if (names := find_pair_columns(row, columns)) is None:
         return None
@@ -64,9 +74,9 @@ def parse_pair(
         )
         if messages is None:
             return None
-        is_bare = len(messages) == 2 and messages.separator is not None
-        if has_trl_prompt and is_bare and as_turns(answer) is None:
-            messages.is_text = True
+        are_strings = messages.separator is not None and as_turns(answer) is None
+        if has_trl_prompt and are_strings and (len(messages) == 2 or not joins_strings):
+            messages.is_text = joins_strings or implicit is not None
             messages.separator = ""
         pair.append(messages)
     return pair
@@ -119,4 +129,5 @@ def render_pair(
         chosen[0].rejected = rejected[0]
         return chosen
     notes.append(f"dropped row: {reason}")
+    notes += [x for x in chosen_notes + rejected_notes if x.startswith(OMITTED_PREFIX)]
     return []

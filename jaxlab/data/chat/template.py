@@ -41,9 +41,13 @@ def get_chat_template(tokenizer: object) -> str | list[dict[str, str]] | None:
 
 
 class Template:
-    """A tokenizer's compiled chat template; raises `UserError` if there is none."""
+    """A tokenizer's compiled chat template; raises `UserError` if there is none.
 
-    def __init__(self, tokenizer: Tokenizer) -> None:
+    A template that prints the date gets `date`, or else the time of rendering.
+    """
+
+    def __init__(self, tokenizer: Tokenizer, date: datetime | None = None) -> None:
+        self._date = date
         settings: dict[str, Any] = getattr(tokenizer, "settings", {})
         source = get_chat_template(tokenizer)
         if not source:
@@ -107,12 +111,16 @@ class Template:
         """Renders alternating parts; those at odd indices are `generation` blocks."""
         template = self._tool_template if tools is not None else self._template
         context = {"tools": tools, "documents": None, **self.special_tokens, **values}
+        context.setdefault("strftime_now", self._format_date)
         turns = [_alias_reasoning(message) for message in messages]
         try:
             text = template.render(messages=turns, add_generation_prompt=ask, **context)
         except Exception as error:  # a template is a program, and can raise anything
             raise UserError(f"the chat template rejected it: {error}") from None
         return text.split(_GENERATED)
+
+    def _format_date(self, form: str) -> str:
+        return (self._date or datetime.now()).strftime(form)
 
 
 def _alias_reasoning(message: Message) -> dict[str, Any]:
@@ -194,5 +202,4 @@ def _make_environment() -> Any:
     )
     environment.filters["tojson"] = as_json
     environment.globals["raise_exception"] = raise_exception
-    environment.globals["strftime_now"] = lambda form: datetime.now().strftime(form)
     return environment

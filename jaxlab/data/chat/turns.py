@@ -15,14 +15,19 @@ import json
 import os
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from datetime import datetime
 from typing import Any, NamedTuple
 
 from jaxlab.data.chat import preformatted
 from jaxlab.data.chat.messages import Message, Messages, format_value, is_blank
 from jaxlab.data.chat.template import Conversation, Template
-from jaxlab.data.report import AS_CONTEXT, IN_THE_LOSS
+from jaxlab.data.report import AS_CONTEXT, IN_THE_LOSS, OMITTED_FIELDS
 from jaxlab.data.tokenizer import ChatText, Tokenizer
 from jaxlab.errors import UserError
+
+ROW_DATE = datetime(2024, 7, 26)
+"""The date that a template prints in a corpus's rows, so that their tokens are the same
+on any day. Llama 3's templates fall back on it too."""
 
 _MARK = "\u2063jaxlabmark"  # text that no template or message has
 _DISTINCT = 24  # a text this long does not occur in a template by chance
@@ -45,14 +50,18 @@ class _Dialect(NamedTuple):
 
 
 class Renderer:
-    """Renders a record's messages with a chat template, compiled on first use."""
+    """Renders a record's messages with a chat template, compiled on first use.
 
-    def __init__(self, tokenizer: Tokenizer):
+    With `shows_today`, the template gets today's date in place of `ROW_DATE`.
+    """
+
+    def __init__(self, tokenizer: Tokenizer, shows_today: bool = False):
         self._tokenizer = tokenizer
+        self._date = None if shows_today else ROW_DATE
 
     @functools.cached_property
     def _template(self) -> Template:
-        return Template(self._tokenizer)
+        return Template(self._tokenizer, self._date)
 
     @functools.cached_property
     def _dialect(self) -> _Dialect:
@@ -85,10 +94,7 @@ class Renderer:
         if (document := self._join_preformatted(messages, notes)) is not None:
             return [document] if document.answers else []
         if messages.is_text:
-            notes.append(
-                "converted: a pair of texts gets no chat template, as in TRL, unless"
-                " the columns are mapped, as by prompt=prompt"
-            )
+            notes.append("converted: a pair of whole texts gets no chat template")
             return join_pair(messages, notes) or []
         turns = _place_system(messages, self._dialect, notes)
         notes += [
@@ -119,8 +125,9 @@ class Renderer:
             )
         response = messages[-1]
         notes.append("converted: the row already has the chat template, and keeps it")
-        has_fields = any(response.get(field) for field in _TEXT_FIELDS[1:])
-        if len(messages) > 2 or messages.tools or messages.values or has_fields:
+        omitted = _list_omitted_extras(response)
+        notes += omitted
+        if len(messages) > 2 or messages.tools or messages.values or omitted:
             notes.append(
                 "dropped: the system prompt, tools or reasoning beside a prompt that"
                 " already has the chat template"
@@ -175,6 +182,7 @@ def join_pair(messages: Messages, notes: list[str]) -> list[Conversation] | None
     *context, response = messages
     if messages.tools or messages.values or response.keys() & {*_TEXT_FIELDS[1:]}:
         notes.append("dropped: reasoning and tools, which need a chat template")
+        notes += _list_omitted_extras(response)
     if is_blank(response["content"]) or response.get("weight") == 0:
         empty = is_blank(response["content"])
         notes.append("dropped response: it is empty" if empty else AS_CONTEXT)
@@ -191,6 +199,11 @@ def join_pair(messages: Messages, notes: list[str]) -> list[Conversation] | None
     text.plain = True
     notes.append(IN_THE_LOSS)
     return [text]
+
+
+def _list_omitted_extras(response: Message) -> list[str]:
+    """Returns the notes for a response of which only the content is rendered."""
+    return [OMITTED_FIELDS[x] for x in _TEXT_FIELDS[1:] if response.get(x)]
 
 
 def _probe(template: Template) -> _Dialect:
@@ -383,6 +396,7 @@ class _Dialog:
             turn = self._locate_turn(index, whole)
         except UserError as error:
             notes.append(f"dropped response: as the last message, {error}")
+            notes += [OMITTED_FIELDS[field] for field in fields]
             return None
         answer = "".join(turn.text[start:stop] for start, stop in turn.spans)
         lost = self._find_lost(index, index + 1, turn.text, answer)
@@ -391,14 +405,17 @@ class _Dialog:
         elif "content" in lost or set(lost) >= set(fields):
             omitted = " and ".join(x for x in fields if x in lost)
             notes.append(f"dropped response: the chat template omits its {omitted}")
+            notes += [OMITTED_FIELDS[field] for field in fields if field in lost]
             return None
         if role := self._find_lost_question(index, turn):
             notes.append(
                 f"dropped response: the chat template omits the {role} message"
                 " before it"
             )
+            notes += [OMITTED_FIELDS[field] for field in fields]
             return None
         notes += [_format_lost(field, "assistant") for field in lost]
+        notes += [OMITTED_FIELDS[field] for field in lost if field in _TEXT_FIELDS]
         notes.append(IN_THE_LOSS)
         return turn
 

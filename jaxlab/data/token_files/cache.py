@@ -14,7 +14,12 @@ from jaxlab.data.chat import get_chat_template
 from jaxlab.data.documents import ReadOptions
 from jaxlab.data.manifest import Entry, Manifest, describe_skipped_text, format_totals
 from jaxlab.data.report import find_left_out
-from jaxlab.data.token_files.earlier_readers import is_outdated, reading_key, split_key
+from jaxlab.data.token_files.earlier_readers import (
+    choose_reader,
+    is_outdated,
+    reading_key,
+    split_key,
+)
 from jaxlab.data.token_files.folder import hash_json
 from jaxlab.data.token_files.job import is_complete, write_folder
 from jaxlab.data.token_files.workers import Workers
@@ -190,21 +195,21 @@ class CacheEntry:
     def fill(self) -> storage.AnyPath:
         """Returns the folder of token files, after writing it if necessary.
 
-        The cached folder may come from an earlier release that read the same records
-        differently. A new folder is then written beside the outdated one. With
-        `keep_outdated`, a folder of jaxlab 0.2 is used as it is, since a run that began
-        with it needs the same tokens.
+        The cached folder may come from a reader that renders the same records
+        differently. A new folder is then written beside it. With `keep_outdated`, a
+        folder of jaxlab 0.2 is used as it is, since a run that began with it needs the
+        same tokens.
         """
-        key = self._key
-        options = self._options
+        reader = choose_reader(self._options.release)
+        folder = self._write_once(self._key, reader)
+        meta = read_meta(folder)
+        is_kept = self._options.keep_outdated and "report" not in meta
+        if is_kept or not is_outdated(meta, reader):
+            return folder
+        return self._write_once(self._key | {"renewed": reader}, reader)
+
+    def _write_once(self, key: dict[str, Any], reader: int) -> storage.AnyPath:
         folder = self._locate(key)
-        if is_complete(folder):
-            meta = read_meta(folder)
-            is_kept = options.keep_outdated and "report" not in meta
-            if is_kept or not is_outdated(meta):
-                return folder
-            key = key | {"renewed": corpora.READER_VERSION}
-            folder = self._locate(key)
         try:
             if not is_complete(folder):
                 write_folder(
@@ -212,9 +217,10 @@ class CacheEntry:
                     key,
                     self._files,
                     self.tokenizer,
-                    options.columns,
+                    self._options.columns,
                     self._split_by,
-                    options.workers,
+                    self._options.workers,
+                    reader,
                 )
         except OSError as error:
             raise UserError(

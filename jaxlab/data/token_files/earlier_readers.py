@@ -13,6 +13,17 @@ from jaxlab.data.documents import CorpusFile
 from jaxlab.data.manifest import Manifest
 from jaxlab.data.readers import JSON_SUFFIXES, format_suffix
 from jaxlab.data.splits import V2_KEYWORDS, split_from_name
+from jaxlab.system import releases
+
+EARLIER_READER = 6
+"""The reader of the runs that began with 0.10 or earlier, which keep their tokens."""
+
+
+def choose_reader(release: str) -> int:
+    """Returns the version of the reader for a run that began with this release."""
+    if releases.is_before(release, "0.11"):
+        return EARLIER_READER
+    return corpora.READER_VERSION
 
 
 def reading_key(
@@ -50,12 +61,12 @@ def split_key(
     return {"split_by": split_by}
 
 
-def is_outdated(meta: Mapping[str, Any]) -> bool:
-    """Returns whether a token cache may hold misread or incomplete conversations."""
+def is_outdated(meta: Mapping[str, Any], reader: int) -> bool:
+    """Returns whether `reader` may give other conversations than a token cache has."""
     if "report" not in meta:  # releases up to 0.2.0 dropped conversations silently
         return "template" in meta
     has_responses = any("response" in note for note in meta["report"]["notes"])
-    return has_responses and meta.get("reader", 0) < corpora.READER_VERSION
+    return has_responses and meta.get("reader") != reader
 
 
 def differs_from_v1_reader(manifest: Manifest) -> bool:

@@ -41,6 +41,7 @@ from jaxlab.data.report import Report
 from jaxlab.data.splits import RowHash, SplitRule
 from jaxlab.data.token_files import fetch, spool
 from jaxlab.data.token_files import folder as layout
+from jaxlab.data.token_files.earlier_readers import EARLIER_READER
 from jaxlab.data.token_files.workers import (
     RunTasks,
     Workers,
@@ -71,6 +72,7 @@ class _Job(NamedTuple):
     split_by: str  # "content"; or the name of a document's "record" or JSON "line"
     parts: list[list[CorpusFile]]
     tokenizer: Tokenizer | None  # None until BPE is trained
+    reader: int
     # Known after the first pass:
     rule: SplitRule = SplitRule()
     with_flags: bool = False
@@ -79,7 +81,7 @@ class _Job(NamedTuple):
     @property
     def work(self) -> storage.AnyPath:
         """The folder of intermediate results, which no other reader shares."""
-        reader = f"{corpora.READER_VERSION}.{self.split_by}"
+        reader = f"{self.reader}.{self.split_by}"
         name = f".{self.folder.name}.{reader}.{_WORK_FORMAT}.work"
         return self.folder.with_name(name)
 
@@ -107,12 +109,13 @@ def write_folder(
     columns: tuple[str, ...],
     split_by: str,
     workers: Workers,
+    reader: int,
 ) -> None:
     """Writes the token files of a corpus's `files`, which the cache `key` describes."""
     parts = _group_files(files)
     folder = absolute_path(folder) if isinstance(folder, Path) else folder
     given = None if isinstance(tokenizer, int) else tokenizer
-    job = _Job(folder, key, columns, split_by, parts, given)
+    job = _Job(folder, key, columns, split_by, parts, given, reader)
     # Callers wait for the first, unless they share the work and lock only to commit.
     alone = workers.hosts == 1 or len(parts) == 1
     folder.parent.mkdir(parents=True, exist_ok=True)
@@ -229,7 +232,7 @@ def _run_passes(
         "tokens": _sum_by_split(parts, "tokens"),
         "content": layout.hash_parts(parts, job.with_flags),
         "report": report.to_json(),
-        "reader": corpora.READER_VERSION,
+        "reader": job.reader,
         "parts": parts,
     }
 
@@ -277,13 +280,19 @@ def _run_once(
 
 
 def _make_read_options(job: _Job) -> ReadOptions:
+    is_earlier = job.reader <= EARLIER_READER
     render = None
     if job.tokenizer is not None and get_chat_template(job.tokenizer):
-        render = Renderer(job.tokenizer)
-    field = job.key["text_field"]
-    encoding = job.key.get("encoding")
-    by_line = job.split_by == "line"
-    return ReadOptions(field, encoding, render, job.columns, by_line)
+        render = Renderer(job.tokenizer, shows_today=is_earlier)
+    return ReadOptions(
+        text_field=job.key["text_field"],
+        encoding=job.key.get("encoding"),
+        render=render,
+        columns=job.columns,
+        split_by_line=job.split_by == "line",
+        joins_string_pairs=is_earlier,
+        keeps_padded_arguments=is_earlier,
+    )
 
 
 def _hash_document(job: _Job, document: Document) -> RowHash:

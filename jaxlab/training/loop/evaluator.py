@@ -103,6 +103,8 @@ def _compute_scores(
     scores = {"eval/loss": mean_loss(sums)[0]}
     for tag, total in zip(("eval/accuracy", "eval/margin"), pair_sums, strict=False):
         scores[tag] = float(total / count)
+    if pair_sums:
+        scores["eval/pairs"] = float(count)
     if replica_sums:
         scores |= program.strategy.eval_metrics(replica_sums)
     return scores

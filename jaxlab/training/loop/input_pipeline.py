@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import numpy as np
@@ -19,6 +19,9 @@ from jaxlab.training.inputs.rows import (
 from jaxlab.training.loop.reference import Reference, attach_reference
 from jaxlab.training.program import Program
 
+type ReadHeldOut = Callable[..., Iterator[data.Batch]]
+"""Returns the held-out sample's batches, or a given number drawn from all of it."""
+
 
 def open_input_pipelines(
     program: Program,
@@ -27,7 +30,7 @@ def open_input_pipelines(
     offset: int,
     stack: ExitStack,
     reference: Reference | None = None,
-) -> tuple[Iterator, Callable[[], Iterator]]:
+) -> tuple[Iterator, ReadHeldOut]:
     """Returns the training batches from `start` on, and a factory of held-out ones.
 
     Preference pairs need a `reference`.
@@ -84,7 +87,7 @@ def open_held_out(
     tokens: data.Tokens,
     corpus: data.Tokens,
     reference: Reference | None = None,
-) -> Callable[[], Iterator[data.Batch]]:
+) -> ReadHeldOut:
     """Returns a factory of the held-out batches of one corpus of the run's `tokens`.
 
     Each is as large as a micro-batch, which is known to fit. Their size does not change
@@ -109,14 +112,21 @@ def open_held_out(
         spread=run.evaluate.version > 1,
         share_prefixes=has_pairs(tokens) and shares_prefixes(run, tokens),
     )
-    held_out = index(rows=local)
+    log_odds = None
     if reference is not None:
         log_odds = reference.compute("eval", tokens, index())
-        held_out = held_out.map(partial(attach_reference, log_odds))
     put = partial(put_batch, program.mesh, rows=rows, local=local)
 
-    def read_held_out() -> Iterator[data.Batch]:
-        with data.prefetch(held_out, threads=run.data.threads) as batches:
+    @cache
+    def select(count: int | None) -> Any:
+        held_out = index(rows=local, subsample=count and count * rows)
+        if log_odds is None:
+            return held_out
+        return held_out.map(partial(attach_reference, log_odds))
+
+    def read_held_out(count: int | None = None) -> Iterator[data.Batch]:
+        with data.prefetch(select(count), threads=run.data.threads) as batches:
             yield from map(put, batches)
 
+    select(None)  # raises now if there is nothing to evaluate on
     return read_held_out

@@ -2,7 +2,6 @@
 
 import contextlib
 import dataclasses
-import itertools
 import os
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -39,12 +38,13 @@ from jaxlab.training.inputs.held_out import (
     describe_few_rows,
     plan_evaluations,
 )
+from jaxlab.training.inputs.omissions import check_omissions
 from jaxlab.training.inputs.resolve import resolve_seq_len
 from jaxlab.training.inputs.trainable_tokens import choose_trainable_tokens
 from jaxlab.training.loop import evaluator, hosts, snapshot_schedule
 from jaxlab.training.loop.checkpointer import Checkpointer
 from jaxlab.training.loop.early_compile import EarlyCompiler
-from jaxlab.training.loop.input_pipeline import open_input_pipelines
+from jaxlab.training.loop.input_pipeline import ReadHeldOut, open_input_pipelines
 from jaxlab.training.loop.planned_pairs import resolve_pairs
 from jaxlab.training.loop.profiler import StepProfiler
 from jaxlab.training.loop.progress import log_while_busy, progress_bar
@@ -59,6 +59,8 @@ from jaxlab.training.unused_settings import find_unused_settings
 
 logger = logs.get_logger(__name__)
 
+QUICK_LOSS = "eval/quick_loss"
+"""The tag of the held-out curve, if its points read fewer rows than `eval/loss`."""
 _NEVER_S = 1e9
 """The interval of snapshots that only evaluations write."""
 
@@ -90,7 +92,7 @@ class Loop:
 
     job: Job
     batches: Iterator
-    held_out: Callable[[], Iterator]
+    held_out: ReadHeldOut
     timer: StepTimer
     profiler: StepProfiler | None
     writer: Writer
@@ -162,6 +164,12 @@ class Loop:
         with self.timer("evaluation"), notice:
             return evaluator.evaluate(program, self.job.tokens, self.held_out(), state)
 
+    def write_evaluation(self, step: int, result: evaluator.EvalResult) -> None:
+        """Logs an evaluation; that of the last step also ends a curve on fewer rows."""
+        if self.schedule.curve_batches and step >= self.job.program.run.steps:
+            self.writer.scalars(step, {QUICK_LOSS: result.scores["eval/loss"]})
+        self.metrics.write_eval(step, result)
+
     def extend_curve(self, step: int, state: State) -> None:
         """Logs a point of the held-out curve; the next evaluation reports a failure."""
         self.metrics.flush(state)
@@ -169,9 +177,9 @@ class Loop:
             self.checkpointer.secure(step, state)
             self.has_evaluated = True
         program = self.job.program._replace(evaluate_each=None)
-        batches = itertools.islice(self.held_out(), self.schedule.curve_batches)
+        batches = self.held_out(self.schedule.curve_batches)
         # Fewer rows get another tag, so that a set of weights has one `eval/loss`.
-        tag = "eval/quick_loss" if self.schedule.curve_batches else "eval/loss"
+        tag = QUICK_LOSS if self.schedule.curve_batches else "eval/loss"
         with self.timer("evaluation"):
             result = evaluator.evaluate(program, self.job.tokens, batches, state, tag)
         if result.scores:
@@ -290,6 +298,8 @@ def _load_inputs(
     run = resolve_init(provenance.pin_inputs(run, before))
     before_bpe = partial(compiler.guess_program, run)
     tokens = load_tokens(run.data, run.data.corpus, before_bpe)
+    if before is None:
+        check_omissions(run.data, tokens)
     run = rows.adapt_to_rows(run, tokens, resumes=before is not None)
     run = resolve_seq_len(run, tokens)
     if before is None:
@@ -458,7 +468,7 @@ def _record_start(
 
 def _open_inputs(
     job: Job, state: State, start: int, offset: int, stack: contextlib.ExitStack
-) -> tuple[Iterator, Callable[[], Iterator]]:
+) -> tuple[Iterator, ReadHeldOut]:
     """Opens the input pipelines, at this job's own offset among its peers."""
     peer_tokens = int(job.peers.data_offset * len(job.tokens.train))
     offset += peer_tokens // job.program.run.seq_len

@@ -111,8 +111,10 @@ class StepMetrics:
             self.writer.text(step, "sample", f"```text\n{result.sample}\n```")
         self.writer.flush()  # a run that resumes from this step does not evaluate it
         with tqdm.external_write_mode():
-            accuracy = result.scores.get("eval/accuracy")
-            further = "" if accuracy is None else f", eval/accuracy {accuracy:.3f}"
+            further = ""
+            if (accuracy := result.scores.get("eval/accuracy")) is not None:
+                pairs = result.scores["eval/pairs"]
+                further = f", eval/accuracy {accuracy:.3f} on {pairs:,.0f} pair(s)"
             logger.info(f"step {step}/{steps}: {tag} {loss:.4f}{further}")
             if step == steps and result.sample:
                 logger.info(f"sample:\n{result.sample}")

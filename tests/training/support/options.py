@@ -137,6 +137,7 @@ ROWS = {
     "Data.columns": Row(("prompt=completion", "response=prompt"), "batches", "pairs"),
     "Data.overlong": Row("split", "batches", "pairs"),
     "Data.share_prefixes": Elsewhere("tests/training/test_shared_prefixes.py"),
+    "Data.allow_omissions": Elsewhere("tests/training/test_omissions.py"),
     "Data.order_version": Row(1, "batches batches error", "pairs"),
     "Data.release": Elsewhere("tests/training/test_evaluation_rows.py"),
     "Data.mix": Row(("records.jsonl=0.5",), "batches batches error"),
