@@ -4,6 +4,7 @@ import contextlib
 import functools
 import os
 import tempfile
+from compression import zstd
 from pathlib import Path
 
 import jax
@@ -33,18 +34,23 @@ def skip_unstorable(put):
     return put_storable
 
 
-def pytest_configure(config):
-    """Gives the workers one folder, and their subprocesses another.
+def remove_partial_entries(folder):
+    """Deletes what a process left behind that was killed while it wrote an entry."""
+    for entry in folder.glob(f"*{lru_cache._CACHE_SUFFIX}"):
+        try:
+            compilation_cache.decompress_executable(entry.read_bytes())
+        except zstd.ZstdError, FileNotFoundError:  # another run may have deleted it
+            entry.unlink(missing_ok=True)
 
-    The workers' folder is in the user's cache, and an unreadable entry is an error.
-    Subprocesses write as JAX does, and tests may kill them, so their folder stays in
-    pytest's cache, where a partial entry cannot reach another clone.
+
+def pytest_configure(config):
+    """Gives the workers one folder in the user's cache, and their subprocesses another.
+
+    For the workers, an unreadable entry is an error. Subprocesses write as JAX does,
+    and tests may kill them, so each run first checks their entries.
     """
-    if getattr(config, "cache", None) is None:
-        return
-    name = f"xla-{jax.__version__}"
     user_cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
-    shared = user_cache / "jaxlab-tests" / name
+    shared = user_cache / "jaxlab-tests" / f"xla-{jax.__version__}"
     shared.mkdir(parents=True, exist_ok=True)
     lru_cache.LRUCache.put = put_atomically
     put = compilation_cache.put_executable_and_time
@@ -52,7 +58,10 @@ def pytest_configure(config):
     jax.config.update("jax_compilation_cache_dir", str(shared))
     jax.config.update("jax_raise_persistent_cache_errors", True)
 
-    started = config.cache.mkdir(f"{name}-subprocesses")
+    started = shared.with_name(f"{shared.name}-subprocesses")
+    started.mkdir(exist_ok=True)
+    if not hasattr(config, "workerinput"):  # xdist's controller runs first
+        remove_partial_entries(started)
     os.environ["JAX_COMPILATION_CACHE_DIR"] = str(started)
 
     # Only rank 0 of a plain JAX job fills the cache. With source locations, its cached
