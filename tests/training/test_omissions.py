@@ -108,5 +108,5 @@ def test_template_that_keeps_the_calls_is_trained_with_and_exported():
     Path("tools/chat_template.jinja").write_text(TEMPLATES["chatml"])
     options = dataclasses.replace(run.data, tokenizer="tools")
     train(dataclasses.replace(run, data=options), None)
-    assert not cli.main(["export", run.out, "exported"])
+    cli.run_command(["export", run.out, "exported"])
     assert get_chat_template(data.load_tokenizer("exported")) == TEMPLATES["chatml"]
