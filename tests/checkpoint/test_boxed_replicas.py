@@ -73,7 +73,7 @@ def pass_through_orbax(folder, state, target):
 @pytest.mark.parametrize(
     ("store", "is_plain", "outer", "kind"),
     [
-        (pass_through_resume, True, optim.compressed_gossip, None),
+        campaign(pass_through_resume, True, optim.compressed_gossip, None),
         (pass_through_resume, True, optim.noloco, AxisType.Auto),
         (pass_through_resume, True, optim.compressed_gossip, AxisType.Explicit),
         (pass_through_resume, False, LOCAL_GOSSIP, None),

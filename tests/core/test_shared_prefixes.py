@@ -20,6 +20,7 @@ from jaxlab.parallel.host_batch import local_rows, put_batch
 from jaxlab.parallel.mesh import make_partial_mesh
 from jaxlab.training.program import build_program
 from tests.data.support.rows import VOCAB, draw_rows, write_tokens
+from tests.support.cases import each_value_once
 
 LENGTH = 96
 ROWS = 8
@@ -132,8 +133,7 @@ LAYOUTS = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("pairs", [False, True], ids=["conversations", "pairs"])
-@pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.parametrize("layout, pairs", each_value_once(LAYOUTS, [True, False]))
 def test_each_layout_takes_the_twins_step(monkeypatch, layout, pairs):
     monkeypatch.setattr(chunked_loss, "CPU_UNCHUNKED_BYTES", 0)
     shape, overlap = LAYOUTS[layout]

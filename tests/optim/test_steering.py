@@ -15,6 +15,7 @@ from jaxlab.optim.pairing import neighbor_table
 from tests.optim.support import steering_reference
 from tests.optim.support.gossip_steps import normal
 from tests.optim.support.replicas import make_mesh
+from tests.support.cases import campaign
 
 
 def train(tx, weights, gradient, batches):
@@ -96,9 +97,9 @@ def test_large_steered_groups_guess_the_coming_update(replicas, steer, guess):
     "replicas, settings",
     [
         (4, {}),
-        (3, {"overlap": False}),
+        campaign(3, {"overlap": False}),
         (6, {"fan_out": True}),
-        (16, {"bits": 1, "fan_out": True}),
+        campaign(16, {"bits": 1, "fan_out": True}),
         (4, {"bits": 1, "inner_steps": 10}),
     ],
 )
@@ -121,7 +122,7 @@ def test_own_data_end_at_their_mean_and_not_their_median(replicas, settings):
 @pytest.mark.parametrize(
     "inner",
     [
-        optax.adam(1.0, b1=0, b2=0.95),
+        campaign(optax.adam(1.0, b1=0, b2=0.95)),
         optax.sgd(1.0),
         optax.adamw(1.0, b1=0, b2=0.95, weight_decay=0.01),
     ],
@@ -207,7 +208,7 @@ def test_gradients_for_each_example_move_no_control():
     "seeds, settings",
     [
         ([0, 0, 1, 1], {}),
-        ([0, 0, 0, 0, 0, 1], {"fan_out": True}),
+        campaign([0, 0, 0, 0, 0, 1], {"fan_out": True}),
         ([0, 1, 2, 3], {"bits": 1, "inner_steps": 3}),
     ],
 )

@@ -4,6 +4,8 @@ With `stacked=False`, releases 0.5 to 0.9 stored each array with a replica axis,
 those that the replicas share. The sample `unstacked` of format 5 is such a checkpoint.
 """
 
+import itertools
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -17,7 +19,7 @@ from jaxlab.system import logs
 from jaxlab.system.replicas import unbox
 from tests.optim.support.regression import INITIAL, make_batches, squared_error
 from tests.optim.support.replicas import make_mesh
-from tests.support.cases import each_value_once
+from tests.support.cases import campaign_except
 
 pytestmark = pytest.mark.slow
 BATCHES = make_batches()
@@ -58,11 +60,17 @@ def save_and_resume(folder, state, target, **options):
 
 @pytest.mark.parametrize(
     ("outer", "kind", "store", "is_plain"),
-    each_value_once(
-        [optim.compressed_gossip, optim.noloco],
-        [None, AxisType.Auto, AxisType.Explicit, None],
-        [stack_all, stack_all, stack_all, unbox],
-        [True, True, False, True],
+    campaign_except(
+        itertools.product(
+            [optim.compressed_gossip, optim.noloco],
+            [None, AxisType.Auto, AxisType.Explicit],
+            [stack_all, unbox],
+            [True, False],
+        ),
+        (optim.compressed_gossip, None, stack_all, True),
+        (optim.noloco, AxisType.Auto, stack_all, True),
+        (optim.compressed_gossip, AxisType.Explicit, stack_all, False),
+        (optim.noloco, None, unbox, True),
     ),
 )
 def test_resuming_is_exact(tmp_path, outer, kind, store, is_plain):
