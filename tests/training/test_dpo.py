@@ -45,10 +45,14 @@ def workspace(tmp_path, monkeypatch):
     write_rows(tmp_path / "other.jsonl", TEXTS[32:])
 
 
-@pytest.fixture
-def base(tmp_path):
-    tokenizer = make_tokenizer(tmp_path / "tokenizer", TEMPLATES["chatml"])
+def save_base(template=None):
+    tokenizer = make_tokenizer(Path("tokenizer"), template)
     hf.save("base", *make_model(SIZES), to_hf_tokenizer(tokenizer))
+
+
+@pytest.fixture
+def base(workspace):
+    save_base()
 
 
 def parse(flags=""):
@@ -92,9 +96,11 @@ def take_trl_steps(pairs, steps, lr, beta):
 @pytest.mark.slow
 @pytest.mark.requires("trl")
 @pytest.mark.parametrize("form", [dict, converse], ids=["texts", "conversations"])
-def test_loss_and_gradient_equal_trls(base, form):
+def test_loss_and_gradient_equal_trls(form):
     import transformers
 
+    # Unlike TRL, jaxlab would give texts the template too.
+    save_base(None if form is dict else TEMPLATES["chatml"])
     pairs = [form(row) for row in TEXTS[:8]]
     write_rows(Path("pairs.jsonl"), pairs)
     sgd = config.Optax("sgd", lr=0.05, clip=None, schedule="constant", warmup=0)
