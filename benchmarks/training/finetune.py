@@ -111,10 +111,20 @@ def read_rows(options: Options) -> list[dict[str, Any]]:
     return random.Random(options.seed).sample(rows, HELD_OUT_ROWS + options.rows)
 
 
+def convert_pair(record: dict[str, Any]) -> dict[str, Any]:
+    """Turns three strings into messages, since TRL gives strings no chat template."""
+    roles = {"prompt": "user", "chosen": "assistant", "rejected": "assistant"}
+    if not all(isinstance(record.get(name), str) for name in roles):
+        return record
+    return {
+        name: [{"role": role, "content": record[name]}] for name, role in roles.items()
+    }
+
+
 def convert_record(record: dict[str, Any], as_text: bool) -> dict[str, Any]:
     """Returns a pair, a text, or a conversation with the template's system prompt."""
     if "chosen" in record:
-        return record
+        return convert_pair(record)
     parts = (record.get(name) for name in ("question", "instruction", "input"))
     question = "\n\n".join(filter(None, parts))
     answer = record.get("answer") or record["output"]
