@@ -141,7 +141,7 @@ class Writer:
     def flush(self) -> None:
         """Blocks until a bucket has everything logged so far; thread-safe.
 
-        A local folder has it after every call.
+        A local folder has it after every call, unless its disk is full.
         """
         for stream in self._streams:
             stream.sync()

@@ -1,7 +1,7 @@
 """Removes the nulls with which Arrow pads the arguments of tool calls.
 
 Arrow gives each object the fields of all others in its column, and `datasets` writes
-those to JSON as nulls. A tool's schema tells them from the nulls that a call means.
+those to JSON as nulls. A tool's schema shows which nulls are real arguments.
 """
 
 from collections.abc import Mapping

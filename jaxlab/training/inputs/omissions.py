@@ -1,4 +1,4 @@
-"""Refuses a new run that would leave out what its rows teach, such as tool calls."""
+"""Refuses a new run that would omit what its rows teach, such as tool calls."""
 
 from jaxlab import config, data
 from jaxlab.data.report import OMITTED_MEDIA, OMITTED_PREFIX, Report
