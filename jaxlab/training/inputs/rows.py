@@ -20,7 +20,7 @@ from jaxlab.training import resume
 MAX_SHARED_TOKENS = 2**27
 """More tokens of conversations share no prefixes, since each start reads them all."""
 MAX_ROWS_PER_STEP = 10
-"""It gives an epoch at least 0.8 of the steps that TRL's eight rows a step do."""
+"""The target of an open batch size: 0.8 of the steps that TRL's eight rows give."""
 AMPLE_STEPS = 200
 """An epoch of this many steps may have more rows in each."""
 DPO_LR_DIVISOR = 10
