@@ -314,6 +314,20 @@ def test_newcomer_that_finishes_first_does_not_undo_the_training(steps, overlap)
     assert world.measure_loss(world.finish().params) < twin + MARGIN
 
 
+@pytest.mark.parametrize(("step", "declines"), [(0, False), (50, False), (790, True)])
+def test_debt_does_not_outweigh_the_steps_of_the_final_island(step, declines):
+    """A much slower peer makes exchanges rare, and so `late` and `debt` large."""
+
+    def make_candidate(island, step, work, debt):
+        progress = Progress(island, step, 800, {"slow/1": 0})
+        history = identity.History(progress, standing.Standing(work))
+        return replacement.Candidate(history, late=0.9, debt=debt)
+
+    final = make_candidate("fast/2", 800, {"fast/1": 0.4, "fast/2": 0.5}, debt=0.6)
+    own = make_candidate("slow/2", step, {"slow/1": step / 800}, debt=0.0)
+    assert replacement.should_decline(own, final) == declines
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("has_lineage", [True, False])
 def test_resumed_group_is_no_worse_than_one_island(has_lineage):

@@ -31,9 +31,16 @@ def should_decline(own: Candidate, final: Candidate) -> bool:
     theirs = final.history.standing
     if not ours.is_healthy or standing.is_clearly_better(theirs, ours, late):
         return False
-    # A newcomer has its group's clock and counts long before it has the weights.
-    is_catching_up = final.debt - own.debt > 1 - standing.EQUAL_WORK
-    return is_catching_up or standing.is_clearly_better(ours, theirs, late)
+    return _is_catching_up(final, own) or standing.is_clearly_better(ours, theirs, late)
+
+
+def _is_catching_up(final: Candidate, own: Candidate) -> bool:
+    """Returns whether `final` has its group's clock and counts, but not its weights."""
+    progress, theirs = final.history
+    # Debt is an estimate, but a model surely holds the steps of its own island.
+    surely_held = theirs.work.get(progress.island, 0.0)
+    _, own_work = standing.rank(own.history.standing)
+    return own_work > surely_held and final.debt - own.debt > 1 - standing.EQUAL_WORK
 
 
 def continues(new: History, old: History, late: float) -> bool:
