@@ -146,6 +146,10 @@ class Data:
     """compute a beginning that packed rows have in common, such as a system prompt,
     once for each sequence; it applies to the built-in model, and not on TPU, or on a
     GPU that has less work without it"""
+    pack_len: int | None = field(default=None, kw_only=True)
+    """tokens to which sequences are filled; a longer conversation gets a sequence of
+    its own, of up to seq_len; None: seq_len, but a fine-tune chooses it together with
+    an open batch_size"""
     allow_omissions: bool = field(default=False, kw_only=True)
     """train although the chat template omits responses, their tool calls or their
     reasoning, or although the rows have images, which the model does not see"""
@@ -161,6 +165,10 @@ class Data:
 
     def __post_init__(self) -> None:
         releases.parse_release(self.release)
+        if self.pack_len is not None and self.pack_len < 1:
+            raise ConfigError(
+                f"data.pack_len is {self.pack_len}, but must be at least 1, or None"
+            )
 
 
 @dataclass(frozen=True)

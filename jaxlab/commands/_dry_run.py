@@ -105,8 +105,7 @@ def format_prediction(prediction: Prediction, target: str) -> Iterator[str]:
     yield f"target    {mesh.size} x {kind}; compiled, not run"
     yield f"mesh      {run_info.format_axes(mesh)}"
     yield f"model     {run_info.count_weights(program) / 1e6:,.2f} M parameters"
-    per_step = run.batch_size * run.seq_len
-    yield f"step      {run.batch_size} x {run.seq_len} = {per_step:,} tokens"
+    yield f"step      {run_info.format_step(run)}"
     yield from search.format_fit(fit)
     yield "memory    per device"
     for purpose, size in list_memory(prediction).items():

@@ -91,12 +91,13 @@ def make_random_batch(program: "Program") -> "Batch":
 
     from jaxlab.data import Batch
     from jaxlab.parallel.host_batch import local_rows, put_batch
+    from jaxlab.training.inputs.rows import get_usual_length
 
     run = program.run
     mesh = program.mesh
     rows = run.batch_size // run.grad_accum_steps
     local = local_rows(mesh, rows)
-    shape = (run.grad_accum_steps, rows, run.seq_len + 1)
+    shape = (run.grad_accum_steps, rows, get_usual_length(run) + 1)
     tokens = np.random.default_rng(0).integers(program.vocab, size=shape, dtype="int32")
     inputs = tokens[:, local, :-1]
     targets = tokens[:, local, 1:]
@@ -159,15 +160,18 @@ def tune_program(program: "Program", modes: list[str], seconds: float) -> "Tunin
 
 def build_baseline(run: config.Run) -> "Program":
     """Builds the program that `jaxlab train` runs if nothing has been tuned."""
+    import jax
+
     from jaxlab.training.fit.job import build_fitted_program
-    from jaxlab.training.inputs import load_tokens, resolve_init, resolve_seq_len
+    from jaxlab.training.inputs import load_tokens, resolve_init
+    from jaxlab.training.inputs.step_size import resolve_step
     from jaxlab.training.program import make_job_mesh
 
     parallel = dataclasses.replace(run.parallel, overlap="off")
     run = resolve_init(dataclasses.replace(run, parallel=parallel))
     # The corpus may determine the vocabulary.
     tokens = load_tokens(run.data, run.data.corpus)
-    run = resolve_seq_len(run, tokens)
+    run = resolve_step(run, tokens, jax.devices()[0], resumes=False)
     return build_fitted_program(run, tokens, make_job_mesh(run))
 
 

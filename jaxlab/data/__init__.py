@@ -5,15 +5,9 @@
 Grain datasets.
 """
 
-from jaxlab.data.batches import (
-    Batch,
-    PairTargets,
-    count_sequences,
-    eval_batches,
-    prefetch,
-    train_batches,
-)
+from jaxlab.data.batches import count_sequences, eval_batches, prefetch, train_batches
 from jaxlab.data.prefixes import PrefixTree
+from jaxlab.data.sequences import Batch, PairTargets
 from jaxlab.data.token_files import (
     Tokens,
     describe_corpus,

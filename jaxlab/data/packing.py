@@ -2,7 +2,10 @@
 
 Conversations are placed longest first, each in the sequence where it leaves the least
 free space. Those longer than a sequence are truncated, dropped or split (`Overlong`).
-The result depends only on the token file, the sequence length and that choice.
+The result depends only on the token file, the lengths and that choice.
+
+With a `pack_len`, sequences are filled only to so many positions. A conversation that
+needs more has a sequence to itself, which may be as long as `length`.
 
 A chunk of n targets takes n positions: a conversation's last token is not an input.
 """
@@ -24,6 +27,8 @@ prompt; it alone keeps conversations with nothing in the loss. Plain text is alw
 split. "auto" truncates too, but the trainer refuses it if much is lost.
 """
 
+LENGTH_UNIT = 16
+"""With a `pack_len`, lengths are multiples of this, for tensor parallelism."""
 _SCAN_SIZE = 2**24  # flags scanned at a time
 
 
@@ -41,8 +46,9 @@ class Packing(NamedTuple):
     starts: np.ndarray  # int64, offset of each chunk's first input, grouped by sequence
     sizes: np.ndarray  # int64, length of each chunk
     bounds: np.ndarray  # int64; sequence i has chunks bounds[i] to bounds[i + 1]
-    length: int  # sequence length
+    length: int  # the greatest length of a sequence
     groups: np.ndarray  # int64; the chunks of a group can take each other's slots
+    lengths: np.ndarray  # int64, the length of each sequence
     cut: int = 0  # number of conversations that were split
     truncated: int = 0  # conversations that lost their last turns
     dropped: int = 0  # overlong conversations, or pairs, that were dropped
@@ -59,7 +65,7 @@ class Packing(NamedTuple):
     def padding(self) -> float:
         """The fraction of positions that are padding."""
         used = int(self.sizes.sum()) - self.shared
-        return 1 - used / max(self.sequences * self.length, 1)
+        return 1 - used / max(int(self.lengths.sum()), 1)
 
     def __str__(self) -> str:
         text = f"packed into {self.sequences:,} sequences, {self.padding:.1%} padding"
@@ -79,11 +85,39 @@ class Packing(NamedTuple):
         return text
 
 
-def pack(flags: TokenArray, length: int, overlong: Overlong = "split") -> Packing:
+def pack(
+    flags: TokenArray,
+    length: int,
+    overlong: Overlong = "split",
+    pack_len: int | None = None,
+) -> Packing:
     """Packs the conversations that `flags` (see `data.encode`) delimit."""
     starts, sizes, counts = select_chunks(flags, length, overlong)
-    packing = arrange(starts, sizes, fit_best(sizes, length), length, groups=sizes)
+    sequences = fit_best(sizes, min(pack_len or length, length))
+    lengths = choose_lengths(sizes, length, pack_len)
+    packing = arrange(starts, sizes, sequences, length, groups=sizes, lengths=lengths)
     return packing._replace(**counts)
+
+
+def choose_usual_length(length: int, pack_len: int | None) -> int:
+    """Returns the length of a sequence that is filled to `pack_len` positions."""
+    return min(round_up(pack_len or length), length)
+
+
+def choose_lengths(sizes: np.ndarray, length: int, pack_len: int | None) -> np.ndarray:
+    """Returns the length of a sequence with a row of each size.
+
+    Each length needs a compilation, so a long row gets `length` or one of its halvings.
+    """
+    usual = choose_usual_length(length, pack_len)
+    halvings = (round_up(length >> n) for n in range(1, length.bit_length()))
+    choices = np.unique([usual, length, *(x for x in halvings if usual < x < length)])
+    return choices[np.searchsorted(choices, sizes)]
+
+
+def round_up(length: int, multiple: int = LENGTH_UNIT) -> int:
+    """Returns the least multiple that is at least `length`."""
+    return -(-length // multiple) * multiple
 
 
 def select_chunks(
@@ -112,10 +146,12 @@ def arrange(
     sequences: np.ndarray,
     length: int,
     groups: np.ndarray,
+    lengths: np.ndarray,
 ) -> Packing:
     """Returns the packing that has each chunk in the sequence of that index.
 
-    Sequences are ordered by the file offset of their longest chunk.
+    Sequences are ordered by the file offset of their longest chunk. `lengths` has the
+    length of each chunk's sequence.
     """
     longest_first = np.lexsort((starts, -sizes))
     longest = longest_first[np.unique(sequences[longest_first], return_index=True)[1]]
@@ -124,7 +160,8 @@ def arrange(
     sequences = rank[sequences]
     order = np.lexsort((starts, sequences))
     bounds = np.searchsorted(sequences[order], np.arange(len(longest) + 1))
-    return Packing(starts[order], sizes[order], bounds, length, groups[order])
+    lengths = lengths[order][bounds[:-1]]
+    return Packing(starts[order], sizes[order], bounds, length, groups[order], lengths)
 
 
 def _fit_documents(
@@ -204,8 +241,10 @@ _scan_once = functools.lru_cache(maxsize=16)(_scan)  # each scan downloads the f
 def fit_best(sizes: np.ndarray, length: int) -> np.ndarray:
     """Returns the sequence index of each chunk, by best-fit decreasing.
 
-    Chunks of equal size, and sequences with equal free space, are processed together.
+    One that exceeds `length` gets a sequence to itself. Chunks of equal size, and
+    sequences with equal free space, are processed together.
     """
+    sizes = np.minimum(sizes, length)
     counts = np.bincount(sizes)
     assignment = [np.zeros(0, np.int64)]
     by_free_space: dict[int, list[np.ndarray]] = {}

@@ -101,7 +101,12 @@ def index_pairs(tokens: TokenArray, flags: TokenArray, share: bool) -> Examples:
 
 
 def pack_examples(
-    tokens: TokenArray, flags: TokenArray, length: int, overlong: Overlong, share: bool
+    tokens: TokenArray,
+    flags: TokenArray,
+    length: int,
+    overlong: Overlong,
+    share: bool,
+    pack_len: int | None = None,
 ) -> tuple[Examples, Packing]:
     """Packs the conversations or pairs of a token file, which may `share` prefixes.
 
@@ -115,7 +120,7 @@ def pack_examples(
         lost = targets_n[~fits_n]
         counts = {"dropped": len(lost), "lost_targets": int(lost.sum())}
     elif not share:
-        packed = packing.pack(flags, length, overlong)
+        packed = packing.pack(flags, length, overlong, pack_len)
         order_n1 = np.argsort(packed.starts)[:, None]
         chunks = packed.starts[order_n1], packed.sizes[order_n1]
         return Examples(tokens, *chunks, np.zeros_like(packed.starts)), packed
@@ -128,12 +133,14 @@ def pack_examples(
     neighbors = itertools.pairwise(map(examples.read_prompt, kept.tolist()))
     common = np.array([examples.count_common(*pair) for pair in neighbors], np.int64)
     sizes = examples.positions_n[kept]
-    plans = (_bundle(sizes, common, length, x) for x in (length, *MIN_GROUP_PREFIXES))
+    room = min(pack_len or length, length)
+    plans = (_bundle(sizes, common, room, x) for x in (length, *MIN_GROUP_PREFIXES))
     # Of equally good plans this takes the first, whose sequences are the most mixed.
     plan = min(plans, key=lambda plan: len(plan.sizes))
     chunks = examples.starts_nr[kept, 0], examples.sizes_nr[kept].sum(axis=1)
     groups = plan.groups * (length + 1) + sizes
-    packed = packing.arrange(*chunks, plan.bundles, length, groups)
+    lengths = packing.choose_lengths(sizes, length, pack_len)
+    packed = packing.arrange(*chunks, plan.bundles, length, groups, lengths)
     shared = int(packed.sizes.sum() - plan.sizes.sum())
     return examples, packed._replace(shared=shared, **counts)
 
@@ -170,7 +177,7 @@ def _bundle(
     Args:
         sizes: the positions of each example; they are sorted by prompt.
         common: the positions that each example can share with the next.
-        length: the sequence length.
+        length: the positions to which a sequence is filled.
         min_prefix: the further positions that a subgroup must have in common.
         depth: the levels of subgroups to form.
     """
@@ -192,14 +199,13 @@ def _bundle(
     groups[direct] = direct[:1]
     used, bundles = np.unique(bundles, return_inverse=True)
     rests = bundle_sizes[used] - prefix
-    outer = packing.fit_best(rests, length - prefix)
+    outer = packing.fit_best(rests, max(length - prefix, 1))
     totals = prefix + np.bincount(outer, rests).astype(np.int64)
     return _Plan(outer[bundles], totals, groups)
 
 
-def lay_out(examples: Examples, packed: Packing, sequence: int) -> Layout:
+def lay_out(examples: Examples, packed: Packing, sequence: int, length: int) -> Layout:
     """Returns a sequence's positions; one past the last sequence has only padding."""
-    length = packed.length
     offsets_t = np.zeros(length, np.int64)
     examples_t = np.full(length, -1, np.int32)
     rows_t = np.zeros(length, np.int32)

@@ -1,15 +1,23 @@
 """Shards a batch over hosts: each loads its own examples into global arrays."""
 
+import functools
+import math
+
 import jax
 import numpy as np
 from jax.sharding import NamedSharding
 
-from jaxlab.parallel.mesh import partition_spec
+from jaxlab.parallel.mesh import RULES, partition_spec
 
 
 def batch_sharding(mesh: jax.sharding.Mesh) -> NamedSharding:
     """Returns the sharding of batch arrays [micro-batch, batch, sequence]."""
     return NamedSharding(mesh, partition_spec((None, "batch", None)))
+
+
+def count_batch_shards(mesh: jax.sharding.Mesh) -> int:
+    """Returns the parts into which a mesh divides the examples of a micro-batch."""
+    return math.prod(mesh.shape[axis] for axis in RULES["batch"])
 
 
 def local_rows(mesh: jax.sharding.Mesh, rows: int) -> np.ndarray:
@@ -51,6 +59,20 @@ def put_batch[Tree](
         )
 
     return jax.tree.map(put, batch)
+
+
+def put_local_batch[Tree](mesh: jax.sharding.Mesh, batch: Tree) -> Tree:
+    """Calls `put_batch` for the `local_rows` of a batch of any size."""
+    rows, local = _find_rows(mesh, jax.tree.leaves(batch)[0].shape[1])
+    return put_batch(mesh, batch, rows, local)
+
+
+@functools.lru_cache(maxsize=16)
+def _find_rows(mesh: jax.sharding.Mesh, local_count: int) -> tuple[int, np.ndarray]:
+    """Returns the examples of a micro-batch, and the indices of this process's."""
+    shards = count_batch_shards(mesh)
+    rows = local_count * shards // len(local_rows(mesh, shards))
+    return rows, local_rows(mesh, rows)
 
 
 def to_host(metrics: dict[str, jax.Array]) -> dict[str, np.ndarray]:

@@ -61,7 +61,6 @@ def format_banner(
     """Yields the lines logged before the first step: devices, mesh, model, data."""
     run = program.run
     device = jax.devices()[0]
-    per_step = run.batch_size * run.seq_len
     dtype = compute_dtype(run.model)
     if run.epochs is None:
         sequences = rows.count_sequences(run, tokens)
@@ -98,10 +97,10 @@ def format_banner(
         f"{len(tokens.eval):,} held out, vocabulary {tokens.tokenizer.vocab_size}"
     )
     share = rows.shares_prefixes(run, tokens)
-    for line in data.describe_corpus(tokens, run.seq_len, run.data.overlong, share):
+    packing = run.seq_len, run.data.overlong, share, run.data.pack_len
+    for line in data.describe_corpus(tokens, *packing):
         yield f"{'':10}{line}"
-    shape = f"{run.batch_size} x {run.seq_len}"
-    yield f"step      {shape} = {per_step:,} tokens; {duration}"
+    yield f"step      {format_step(run)}; {duration}"
     yield from _format_short_schedule(run)
     yield from format_trainable(program, rows.has_pairs(tokens))
     source = "weights of " + run.init.path if run.init.path else "random weights"
@@ -112,6 +111,12 @@ def format_banner(
     if resume_step is not None:
         source = f"restored from step {resume_step}"
     yield f"state     {source}, in {run.out}"
+
+
+def format_step(run: config.Run) -> str:
+    """Formats the size of a step that has no long row."""
+    length = rows.get_usual_length(run)
+    return f"{run.batch_size} x {length} = {run.batch_size * length:,} tokens"
 
 
 def _format_slow_dtype(dtype: str, device: Any) -> Iterator[str]:

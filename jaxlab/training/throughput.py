@@ -15,6 +15,7 @@ from jax.sharding import AxisType, Mesh
 from jaxlab.core.model import compute_dtype
 from jaxlab.core.state import parameter_count
 from jaxlab.system.device_specs import data_sheet_flops
+from jaxlab.training.inputs.rows import get_usual_length
 from jaxlab.training.program import Program
 
 FLOPS_PER_WEIGHT = 6
@@ -90,11 +91,12 @@ class StepTimer:
     ):
         """Starts at step `start`; `pause` wraps evaluations and checkpoints."""
         run = program.run
-        self._tokens = run.batch_size * run.seq_len
+        length = get_usual_length(run)
+        self._tokens = run.batch_size * length
         flops = program.model.flops or (
             lambda _: FLOPS_PER_WEIGHT * parameter_count(program.weight_shapes)
         )
-        per_token = flops(run.seq_len) - skipped_gradient_flops(program)
+        per_token = flops(length) - skipped_gradient_flops(program)
         self._flops = self._tokens * per_token
         device = jax.devices()[0]
         # Virtual CPU devices share the cores by which each of them is rated.

@@ -4,7 +4,6 @@ import dataclasses
 import json
 from pathlib import Path
 
-import jax
 import pytest
 
 from jaxlab import config
@@ -12,7 +11,7 @@ from jaxlab.errors import UserError
 from jaxlab.models import hf
 from jaxlab.train import train
 from jaxlab.training import load_tokens
-from jaxlab.training.inputs import provenance, resolve_init, resolve_seq_len, rows
+from jaxlab.training.inputs import provenance, resolve_init, resolve_seq_len
 from tests.models.support.gpt import make_model
 from tests.support.runs import metrics
 
@@ -127,25 +126,3 @@ def test_an_epoch_trains_on_every_response_and_a_resume_keeps_the_length():
     write_rows([900] * 12)
     with pytest.raises(UserError, match="length of 640 loses 100.0%"):
         resolve(parse(f"{flags} --epochs 2"))
-
-
-@pytest.mark.parametrize(
-    "sizes, flags, batch_size",
-    [
-        ([120] * 200, "", 8),
-        ([60] * 200, "", 4),
-        ([60] * 200 + [250], "", 2),
-        ([60] * 200 + [990], "", 1),
-        ([60] * 200 + [990], "--batch-size 8", 8),
-        ([60] * 4000, "", 8),  # which has 200 steps anyway
-    ],
-)
-def test_long_row_does_not_take_the_steps_of_the_others(
-    monkeypatch, sizes, flags, batch_size
-):
-    monkeypatch.setattr(jax, "device_count", lambda: 1)
-    write_rows(sizes)
-    run = resolve_init(parse(f"--data.no-share-prefixes {flags}"))
-    tokens = load_tokens(run.data, run.data.corpus)
-    run = rows.fit_batch_size(resolve_seq_len(run, tokens), tokens)
-    assert run.batch_size == batch_size

@@ -12,7 +12,7 @@ from jaxlab import config
 from jaxlab.errors import UserError
 from jaxlab.train import train
 from jaxlab.training import load_tokens, resume
-from jaxlab.training.inputs import rows
+from jaxlab.training.inputs import rows, step_size
 from tests.data.support.chat import write_rows
 from tests.support.runs import metrics, tiny
 from tests.training.support.options import Bigram
@@ -95,18 +95,18 @@ def test_a_stored_run_keeps_its_batches(run):
 
 
 def test_an_open_batch_size_keeps_the_steps_of_an_epoch(run, monkeypatch):
-    monkeypatch.setattr(rows, "MAX_ROWS_PER_STEP", 10**6)  # which has its own test
+    monkeypatch.setattr(step_size, "AMPLE_STEPS", 0)  # as in a large file
     tokens = load_tokens(run.data, run.data.corpus)
 
+    def resolve(run):
+        return step_size.resolve_step(run, tokens, jax.devices()[0], resumes=False)
+
     def count_steps(run):
-        return (
-            rows.count_sequences(run, tokens)
-            / rows.fit_batch_size(run, tokens).batch_size
-        )
+        return rows.count_sequences(run, tokens) / resolve(run).batch_size
 
     is_open = dataclasses.replace(run, batch_size=config.auto(64))
     separate = count_steps(with_data(is_open, share_prefixes=False))
     assert 0.7 < count_steps(is_open) / separate < 1.42
     for size in 64, config.auto(jax.device_count()):
         kept = dataclasses.replace(run, batch_size=size)
-        assert rows.fit_batch_size(kept, tokens).batch_size == size
+        assert resolve(kept).batch_size == size

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from jaxlab.data.packing import Overlong, find_spans
+from jaxlab.data.packing import Overlong, choose_usual_length, find_spans
 from jaxlab.data.prefixes import has_pairs, pack_examples
 from jaxlab.data.report import Report, format_example
 from jaxlab.data.token_files.folder import Tokens
@@ -16,11 +16,12 @@ def describe_corpus(
     length: int | None = None,
     overlong: Overlong = "truncate",
     share_prefixes: bool = False,
+    pack_len: int | None = None,
 ) -> Iterator[str]:
     """Yields summary lines: how the corpus starts, and which data was skipped.
 
     With a sequence `length`, they include how conversations are packed, and what
-    `overlong` and `share_prefixes` (see `train_batches`) remove.
+    `overlong` and `share_prefixes` remove; see `train_batches`.
     """
     ids = tokens.train[:96]
     ends = np.flatnonzero(ids[1:] == tokens.tokenizer.eos)  # llm.c puts EOS first
@@ -45,13 +46,13 @@ def describe_corpus(
         yield from Report(skipped_files=left_out.get("files", [])).lines()
     yield from tokens.meta.get("notes", ())
     if length is not None:
-        yield from _describe_packing(tokens, length, overlong, share_prefixes)
+        yield from _describe_packing(tokens, length, overlong, share_prefixes, pack_len)
     for name, fraction, other in tokens.mix:
         yield (
             f"mixed with {name}: {100 * float(fraction):g}% of the sequences, from"
             f" {len(other.train):,} tokens"
         )
-        lines = describe_corpus(other, length, overlong, share_prefixes)
+        lines = describe_corpus(other, length, overlong, share_prefixes, pack_len)
         yield from (f"  {line}" for line in lines)
 
 
@@ -97,10 +98,16 @@ def _describe_loss_mask(tokens: Tokens) -> Iterator[str]:
 
 
 def _describe_packing(
-    tokens: Tokens, length: int, overlong: Overlong, share: bool
+    tokens: Tokens, length: int, overlong: Overlong, share: bool, pack_len: int | None
 ) -> Iterator[str]:
     if (flags := tokens.flags("train")) is not None:
-        yield str(pack_examples(tokens.train, flags, length, overlong, share)[1])
+        _, packing = pack_examples(
+            tokens.train, flags, length, overlong, share, pack_len
+        )
+        yield str(packing)
+        usual = choose_usual_length(length, pack_len)
+        if count := int((packing.lengths > usual).sum()):
+            yield f"rows over {usual} tokens, which lengthen their steps: {count:,}"
     if (flags := tokens.flags("eval")) is not None and len(flags):
         share = share and has_pairs(flags)
         _, packing = pack_examples(tokens.eval, flags, length, overlong, share)

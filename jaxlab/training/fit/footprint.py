@@ -9,9 +9,11 @@ import numpy as np
 
 from jaxlab.core.state import device_bytes
 from jaxlab.data import Batch, PairTargets, PrefixTree, Tokens
+from jaxlab.data.long_rows import assign_micro_batches
+from jaxlab.data.packing import choose_lengths
 from jaxlab.errors import is_out_of_memory
-from jaxlab.parallel.host_batch import batch_sharding
-from jaxlab.training.inputs.rows import find_document_end, has_pairs, shares_prefixes
+from jaxlab.parallel.host_batch import batch_sharding, count_batch_shards
+from jaxlab.training.inputs import rows
 from jaxlab.training.program import Program
 
 Compile = Callable[[Any, tuple[Any, ...]], jax.stages.Compiled]
@@ -39,19 +41,44 @@ class Footprint(NamedTuple):
 
 
 def abstract_batch(program: Program, tokens: Tokens | None = None) -> Batch:
-    """Returns the shapes and shardings of one step's batch; None: of plain text."""
+    """Returns the shapes and shardings of a usual batch; None: of plain text."""
     run = program.run
-    shape = run.grad_accum_steps, run.batch_size // run.grad_accum_steps, run.seq_len
+    micro_batch = run.batch_size // run.grad_accum_steps
+    shape = run.grad_accum_steps, micro_batch, rows.get_usual_length(run)
     sharding = batch_sharding(program.mesh)
     ids: Any = jax.ShapeDtypeStruct(shape, np.int32, sharding=sharding)
     weights: Any = jax.ShapeDtypeStruct(shape, np.float32, sharding=sharding)
     if tokens is None:
         return Batch(ids, ids, weights, ids if run.data.isolate_documents else None)
-    segments = None if find_document_end(run, program.model, tokens) is None else ids
-    if shares_prefixes(run, tokens):
+    is_isolated = rows.find_document_end(run, program.model, tokens) is not None
+    segments = ids if is_isolated else None
+    if rows.shares_prefixes(run, tokens):
         segments = PrefixTree(ids, ids)
-    targets = PairTargets(ids, ids, weights) if has_pairs(tokens) else ids
+    targets = PairTargets(ids, ids, weights) if rows.has_pairs(tokens) else ids
     return Batch(ids, targets, weights, segments)
+
+
+def list_abstract_batches(program: Program, tokens: Tokens | None) -> list[Batch]:
+    """Returns `abstract_batch`, and the longest row's batch if that differs."""
+    run = program.run
+    batch = abstract_batch(program, tokens)
+    usual = rows.get_usual_length(run)
+    longest = run.seq_len
+    if tokens is not None and usual < longest:
+        corpora = (rows.measure_rows(run, x) for x in rows.list_corpora(tokens))
+        longest = max(sizes.max(initial=0) for sizes in corpora)
+    if longest <= usual:
+        return [batch]
+    shards = count_batch_shards(program.mesh)
+    sizes_n = np.array([longest] + [usual] * (run.batch_size // shards - 1))
+    lengths_n = choose_lengths(sizes_n, run.seq_len, run.data.pack_len)
+    length = int(lengths_n[0])
+    shape = (
+        int(assign_micro_batches(lengths_n, usual, length).max()) + 1,
+        shards,
+        length,
+    )
+    return [batch, jax.tree.map(lambda x: x.update(shape=shape), batch)]
 
 
 def compile_here(function: Any, arguments: tuple[Any, ...]) -> jax.stages.Compiled:
@@ -62,11 +89,16 @@ def compile_here(function: Any, arguments: tuple[Any, ...]) -> jax.stages.Compil
 def measure_step(
     program: Program, compile_fn: Compile = compile_here, tokens: Tokens | None = None
 ) -> Footprint:
-    """Compiles the train step, and returns its footprint; see `abstract_batch`."""
+    """Compiles the train step, and returns its largest footprint."""
+    batches = list_abstract_batches(program, tokens)
+    footprints = (_measure_batch(program, compile_fn, batch) for batch in batches)
+    return max(footprints, key=lambda footprint: footprint.peak)
+
+
+def _measure_batch(program: Program, compile_fn: Compile, batch: Batch) -> Footprint:
     state = device_bytes(program.abstract)
     island = program.run.island
     gossip = island.count_state_bytes(program.abstract.params) if island else 0
-    batch = abstract_batch(program, tokens)
     try:
         with jax.set_mesh(program.mesh):
             compiled = compile_fn(program.step, (program.abstract, batch))

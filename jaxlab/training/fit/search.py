@@ -14,11 +14,12 @@ from jax.sharding import Mesh
 
 from jaxlab import config
 from jaxlab.core.model import compute_dtype
-from jaxlab.parallel.mesh import RULES
+from jaxlab.parallel.host_batch import count_batch_shards
 from jaxlab.system import logs
 from jaxlab.system.auto import auto, is_auto
 from jaxlab.system.device_specs import choose_dtype
 from jaxlab.training.fit.footprint import Footprint, format_gib
+from jaxlab.training.inputs.rows import get_usual_length
 from jaxlab.training.program import Program
 
 logger = logs.get_logger(__name__)
@@ -89,12 +90,12 @@ def list_candidates(
     if _can_choose(run, "remat"):
         first = REMAT_ORDER.index(model.remat) if resumes else 0
         remats = [auto(remat) for remat in REMAT_ORDER[first:]]
-    shards = math.prod(mesh.shape[x] for x in RULES["batch"])
-    sequences = max(run.batch_size // shards, 1)
+    sequences = max(run.batch_size // count_batch_shards(mesh), 1)
+    length = get_usual_length(run)
     counts = [run.grad_accum_steps]
     if is_auto(run, "grad_accum_steps") and run.grad_accum_steps > 0:
-        counts = _list_accumulations(run.grad_accum_steps, sequences, run.seq_len)
-    tokens = sequences * run.seq_len
+        counts = _list_accumulations(run.grad_accum_steps, sequences, length)
+    tokens = sequences * length
     # The micro-batches on either side of EFFICIENT_TOKENS, which may be the same one.
     above = max([counts[0], *(n for n in counts if tokens >= n * EFFICIENT_TOKENS)])
     below = min([counts[-1], *(n for n in counts if tokens <= n * EFFICIENT_TOKENS)])

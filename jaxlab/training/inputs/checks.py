@@ -2,6 +2,7 @@
 
 from jaxlab.config import Run
 from jaxlab.core.model import SupportsMeshCheck, implements
+from jaxlab.data.packing import LENGTH_UNIT
 from jaxlab.errors import ConfigError
 from jaxlab.optimizers import NoLoCo, SupportsReplicas, get_inner
 from jaxlab.parallel.mesh_config import MeshShape, check_multiple
@@ -54,6 +55,11 @@ def validate(run: Run, mesh: MeshShape) -> None:
             f"seq_len {run.seq_len} is not a multiple of mesh.tensor {mesh.tensor}, "
             f"but parallel.overlap {mode} shards the sequence dimension; change either "
             "value, or pass --parallel.overlap off"
+        )
+    if run.parallel.is_manual and run.data.pack_len and LENGTH_UNIT % mesh.tensor:
+        raise ConfigError(
+            f"data.pack_len gives multiples of {LENGTH_UNIT} tokens, which mesh.tensor "
+            f"{mesh.tensor} does not divide; pass --parallel.overlap off"
         )
 
 

@@ -12,6 +12,7 @@ from jaxlab.data.prefixes import has_pairs
 from jaxlab.data.sharded_array import ShardedArray, TokenArray
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.system import releases
+from jaxlab.training.inputs.rows import get_usual_length
 
 MIN_ROWS = 20
 """Fewer conversations than this rank checkpoints mostly by chance."""
@@ -40,7 +41,7 @@ def plan_evaluations(run: config.Run, tokens: data.Tokens, limit: int = 0) -> Sc
     """Returns the schedule of a run whose evaluations read up to `limit` sequences."""
     if run.evaluate.every is not None:
         return Schedule(run.evaluate.every)
-    sequences = min(len(tokens.eval) / run.seq_len, limit or math.inf)
+    sequences = min(len(tokens.eval) / get_usual_length(run), limit or math.inf)
     cost = STEPS_PER_BATCH * math.ceil(sequences / run.batch_size)
     unit = run.checkpoint.every or MIN_INTERVAL  # so that evaluations rank checkpoints
     every = unit * math.ceil(max(MIN_INTERVAL, 2 * cost) / unit)

@@ -1,7 +1,6 @@
 """Resolves a run's inputs: its base model, its tokens and its sequence length."""
 
 import dataclasses
-import math
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -193,7 +192,7 @@ def resolve_seq_len(run: config.Run, tokens: data.Tokens) -> config.Run:
             length = stored["length"]
         else:
             length = max(_round_up(size) or run.seq_len for size in longest)
-            length = min(length, _read_context(run.init) or run.seq_len)
+            length = min(length, read_context(run.init) or run.seq_len)
         run = dataclasses.replace(run, seq_len=int(length))
     if run.data.overlong == "auto" and 0 < run.seq_len < max(longest):
         for name, corpus in corpora.items():
@@ -213,7 +212,7 @@ def _check_lost_tokens(
     if lost <= MAX_LOST_FRACTION:
         return
     length = _round_up(longest)
-    context = _read_context(run.init) if run.init.path else 0
+    context = read_context(run.init) if run.init.path else 0
     caveat = ""
     if longest <= context:
         length = min(length, context)
@@ -236,10 +235,10 @@ def _measure_longest_example(run: config.Run, tokens: data.Tokens) -> int:
 
 
 def _round_up(length: int) -> int:
-    return math.ceil(length / LENGTH_MULTIPLE) * LENGTH_MULTIPLE
+    return packing.round_up(length, LENGTH_MULTIPLE)
 
 
-def _read_context(init: config.Init) -> int:
+def read_context(init: config.Init) -> int:
     """Returns the longest sequence that the base model supports; 0 if it is unknown."""
     if not saved_run.is_run(init.path):
         return init.read_context()

@@ -1,7 +1,6 @@
 """Adapts a run to the rows of its corpus: shared prefixes, and preference pairs."""
 
 import dataclasses
-import math
 from functools import partial
 from typing import Any
 
@@ -10,19 +9,14 @@ import numpy as np
 
 from jaxlab import config, data
 from jaxlab.core.model import Model, build_model, document_end, takes_segments
-from jaxlab.data import prefixes
+from jaxlab.data import packing, prefixes
 from jaxlab.data.report import UNUSED_PAIR
 from jaxlab.errors import ConfigError
 from jaxlab.optimizers import get_inner, replace_inner
 from jaxlab.system.auto import is_auto
-from jaxlab.training import resume
 
 MAX_SHARED_TOKENS = 2**27
 """More tokens of conversations share no prefixes, since each start reads them all."""
-MAX_ROWS_PER_STEP = 10
-"""The target of an open batch size: 0.8 of the steps that TRL's eight rows give."""
-AMPLE_STEPS = 200
-"""An epoch of this many steps may have more rows in each."""
 DPO_LR_DIVISOR = 10
 """DPO's gradient sums over an answer's tokens, and its optimum is near the base."""
 
@@ -36,7 +30,7 @@ def shares_prefixes(run: config.Run, tokens: data.Tokens) -> bool:
     """Returns whether a run's training batches have a `PrefixTree`."""
     # A user's `build` may have changed the functions of a GPT.
     is_built_in = getattr(type(run.model), "build", None) is config.GPT.build
-    corpora = [tokens, *(other.tokens for other in tokens.mix)]
+    corpora = list_corpora(tokens)
     are_packed = all(corpus.flags("train") is not None for corpus in corpora)
     is_small = sum(len(corpus.train) for corpus in corpora) <= MAX_SHARED_TOKENS
     is_possible = is_built_in and are_packed and (is_small or has_pairs(tokens))
@@ -45,8 +39,7 @@ def shares_prefixes(run: config.Run, tokens: data.Tokens) -> bool:
 
 def find_document_end(run: config.Run, model: Model, tokens: data.Tokens) -> int | None:
     """Returns `document_end`; if one corpus of a mixture is isolated, all are."""
-    corpora = [tokens, *(other.tokens for other in tokens.mix)]
-    ends = [document_end(run, model, corpus) for corpus in corpora]
+    ends = [document_end(run, model, corpus) for corpus in list_corpora(tokens)]
     return next((end for end in ends if end is not None), None)
 
 
@@ -55,7 +48,31 @@ def count_sequences(
 ) -> int:
     """Returns `data.count_sequences` for a run's settings."""
     share = shares_prefixes(run, tokens)
-    return data.count_sequences(tokens, run.seq_len, run.data.overlong, epochs, share)
+    options = run.data
+    return data.count_sequences(
+        tokens, run.seq_len, options.overlong, epochs, share, options.pack_len
+    )
+
+
+def get_usual_length(run: config.Run) -> int:
+    """Returns the sequence length of the steps that have no long row."""
+    return packing.choose_usual_length(run.seq_len, run.data.pack_len)
+
+
+def measure_rows(run: config.Run, tokens: data.Tokens) -> np.ndarray:
+    """Returns the positions of each row that is trained on; none for plain text."""
+    flags = tokens.flags("train")
+    if flags is None:
+        return np.zeros(0, np.int64)
+    if not has_pairs(tokens):
+        return packing.select_chunks(flags, run.seq_len, run.data.overlong)[1]
+    pairs = prefixes.index_pairs(tokens.train, flags, shares_prefixes(run, tokens))
+    return pairs.positions_n[pairs.positions_n <= run.seq_len]
+
+
+def list_corpora(tokens: data.Tokens) -> list[data.Tokens]:
+    """Returns the main corpus, and then those that are mixed with it."""
+    return [tokens, *(other.tokens for other in tokens.mix)]
 
 
 def adapt_to_rows(run: config.Run, tokens: data.Tokens, resumes: bool) -> config.Run:
@@ -129,28 +146,3 @@ def _count_epoch_flops(run: config.Run, tokens: data.Tokens, *, share: bool) -> 
     if not share:
         logits = np.square(examples.sizes_nr.astype(float)).sum() / 2
     return positions * matmuls + logits * attention_per_key
-
-
-def fit_batch_size(run: config.Run, tokens: data.Tokens) -> config.Run:
-    """Halves an open batch size until an epoch has enough steps, if the devices allow.
-
-    That is about its steps without shared prefixes, and a step for every
-    `MAX_ROWS_PER_STEP` conversations or pairs, up to `AMPLE_STEPS`.
-    """
-    if not is_auto(run, "batch_size") or run.island:
-        return run
-    if (stored := resume.read_resumed_json(run)) is not None:
-        return dataclasses.replace(run, batch_size=stored["batch"])
-    sequences = count_sequences(run, tokens)
-    largest = math.inf
-    if tokens.flags("train") is not None:
-        rows = tokens.meta["documents"]["train"]
-        largest = sequences / min(rows / MAX_ROWS_PER_STEP, AMPLE_STEPS)
-    if not has_pairs(tokens):
-        separate = data.count_sequences(tokens, run.seq_len, run.data.overlong)
-        largest = min(largest, 2**0.5 * run.batch_size * sequences / separate)
-    size = int(run.batch_size)
-    smallest = jax.device_count() * max(run.grad_accum_steps, 1)
-    while size % (2 * smallest) == 0 and size > largest:
-        size //= 2
-    return dataclasses.replace(run, batch_size=size)

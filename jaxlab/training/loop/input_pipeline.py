@@ -8,11 +8,12 @@ from typing import Any
 import numpy as np
 
 from jaxlab import data
-from jaxlab.parallel.host_batch import local_rows, put_batch
+from jaxlab.parallel.host_batch import count_batch_shards, local_rows, put_local_batch
 from jaxlab.training.inputs.held_out import select_held_out
 from jaxlab.training.inputs.rows import (
     count_sequences,
     find_document_end,
+    get_usual_length,
     has_pairs,
     shares_prefixes,
 )
@@ -52,8 +53,7 @@ def open_input_pipelines(
     prefetched = stack.enter_context(
         data.prefetch(training, start=start, threads=run.data.threads)
     )
-    put = partial(put_batch, program.mesh, rows=rows, local=local)
-    return map(put, prefetched), read_held_out
+    return map(partial(put_local_batch, program.mesh), prefetched), read_held_out
 
 
 def _index_training(
@@ -62,6 +62,7 @@ def _index_training(
     """Returns the run's `data.train_batches`."""
     run = program.run
     shuffles = run.data.order_version != 1
+    documents = tokens.find_short_documents(get_usual_length(run)) if shuffles else None
     return data.train_batches(
         tokens.train,
         length=run.seq_len,
@@ -76,9 +77,11 @@ def _index_training(
         # An island starts anywhere in the stream, so it runs past the last epoch's end.
         epochs=None if run.island else run.epochs,
         mix=tokens.mix,
-        documents=tokens.find_short_documents(run.seq_len) if shuffles else None,
+        documents=documents,
         shuffle_documents=shuffles,
         share_prefixes=shares_prefixes(run, tokens),
+        pack_len=run.data.pack_len,
+        shards=count_batch_shards(program.mesh),
     )
 
 
@@ -91,8 +94,8 @@ def open_held_out(
     """Returns a factory of the held-out batches of one corpus of the run's `tokens`.
 
     Each is as large as a micro-batch, which is known to fit. Their size does not change
-    which sequences they hold. Conversations share no prefixes, so that they are the
-    sequences of `jaxlab eval`.
+    which sequences they hold. Conversations share no prefixes, so that a sample of them
+    is that of `jaxlab eval`.
 
     Raises:
         UserError: the corpus has no held-out token in the loss.
@@ -111,11 +114,13 @@ def open_held_out(
         overlong=run.data.overlong,
         spread=run.evaluate.version > 1,
         share_prefixes=has_pairs(tokens) and shares_prefixes(run, tokens),
+        pack_len=run.data.pack_len,
+        shards=count_batch_shards(program.mesh),
     )
     log_odds = None
     if reference is not None:
         log_odds = reference.compute("eval", tokens, index())
-    put = partial(put_batch, program.mesh, rows=rows, local=local)
+    put = partial(put_local_batch, program.mesh)
 
     @cache
     def select(count: int | None) -> Any:

@@ -39,7 +39,7 @@ from jaxlab.training.inputs.held_out import (
     plan_evaluations,
 )
 from jaxlab.training.inputs.omissions import check_omissions
-from jaxlab.training.inputs.resolve import resolve_seq_len
+from jaxlab.training.inputs.step_size import resolve_step
 from jaxlab.training.inputs.trainable_tokens import choose_trainable_tokens
 from jaxlab.training.loop import evaluator, hosts, snapshot_schedule
 from jaxlab.training.loop.checkpointer import Checkpointer
@@ -107,7 +107,7 @@ class Loop:
         # Checking against a protocol is too slow for every step.
         peers = self.job.peers
         self._clock = peers if isinstance(peers, SharesClock) else None
-        self._step_fn: StepFn = self._run_first_step
+        self._step_fns: dict[tuple[int, ...], StepFn] = {}  # by the batch's shape
 
     def next_batch(self, step: int) -> data.Batch:
         """Begins a step, and returns its batch."""
@@ -119,26 +119,33 @@ class Loop:
         self, step: int, state: State, batch: data.Batch
     ) -> tuple[State, dict[str, jax.Array]]:
         """Dispatches a step; donates `state`."""
-        call = partial(self._step_fn, state, batch)
+        step_fn = self._step_fns.get(batch.inputs_abt.shape, self._compile_and_step)
+        call = partial(step_fn, state, batch)
         state, metrics = self.profiler.run_step(step, call) if self.profiler else call()
         self.job.health.record_loss(metrics["loss"])
         return state, metrics
 
-    def _run_first_step(
+    def _compile_and_step(
         self, state: State, batch: data.Batch
     ) -> tuple[State, dict[str, jax.Array]]:
         """Accounts for the time that compiling takes, and sets up the later steps."""
-        self._step_fn = self.job.program.step
-        with self.timer("compile"), log_while_busy("compiling the train step"):
+        shape = batch.inputs_abt.shape
+        # The monitor expects a compilation only in the first step.
+        pause = self.job.health.pause if self._step_fns else contextlib.nullcontext
+        step_fn = self._step_fns[shape] = self.job.program.step
+        with (
+            pause("compilation"),
+            self.timer("compile"),
+            log_while_busy("compiling the train step"),
+        ):
             self.job.compiler.wait()
             if not cpu_dispatch.is_synchronous():
-                return self._step_fn(state, batch)
+                return step_fn(state, batch)
             # A synchronous first call would count the step itself as compile time.
-            self._step_fn = cpu_dispatch.compile_with_reused_memory(
-                self._step_fn, state, batch
-            )
+            step_fn = cpu_dispatch.compile_with_reused_memory(step_fn, state, batch)
+            self._step_fns[shape] = step_fn
         with log_while_busy("running the first step"):
-            return self._step_fn(state, batch)
+            return step_fn(state, batch)
 
     def sync_peers(self, step: int, state: State, final: bool) -> tuple[int, State]:
         """Returns the state after any exchange, and its step: peers may be ahead."""
@@ -301,10 +308,7 @@ def _load_inputs(
     if before is None:
         check_omissions(run.data, tokens)
     run = rows.adapt_to_rows(run, tokens, resumes=before is not None)
-    run = resolve_seq_len(run, tokens)
-    if before is None:
-        run = rows.choose_sharing(run, tokens, jax.devices()[0])
-    run = rows.fit_batch_size(run, tokens)
+    run = resolve_step(run, tokens, jax.devices()[0], resumes=before is not None)
     run = choose_trainable_tokens(run, tokens, resumes=before is not None)
     base_hash = saved_run.fingerprint_init(run.init)
     hashes = {

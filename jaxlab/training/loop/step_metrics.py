@@ -15,6 +15,7 @@ from jaxlab.parallel import cpu_dispatch
 from jaxlab.parallel.host_batch import to_host
 from jaxlab.system import logs
 from jaxlab.training import run_info
+from jaxlab.training.inputs.rows import get_usual_length
 from jaxlab.training.loop.evaluator import EvalResult
 from jaxlab.training.loop.progress import log_progress
 from jaxlab.training.metrics import Writer
@@ -87,7 +88,8 @@ class StepMetrics:
             self.writer.scalars(step, scalars | self.schedules(step) | times)
             self._log_line(step, loss, times["time/tokens_per_second"])
         elif (seconds := time.monotonic() - self._last_line[1]) > MAX_SILENCE_S:
-            tokens = (step - self._last_line[0]) * run.batch_size * run.seq_len
+            sequences = (step - self._last_line[0]) * run.batch_size
+            tokens = sequences * get_usual_length(run)
             self._log_line(step, loss, tokens / seconds)
 
     def skip(self, steps: int, state: State) -> None:
