@@ -52,7 +52,12 @@ def config() -> Run:
         seq_len=auto(512),
         # "dots" holds on a CPU or an island; the fit starts from "none".
         model=GPT(dtype=auto("bfloat16"), remat=auto("dots")),
-        data=Data(corpus="stdlib", tokenizer="init", isolate_documents=True),
+        data=Data(
+            corpus="stdlib",
+            tokenizer="init",
+            eval_fraction=auto(0.01),
+            isolate_documents=True,
+        ),
         optimizer=AdamW(
             lr=auto(2e-5), b2=0.99, weight_decay=0.0, warmup=20, end_factor=0.0
         ),

@@ -98,7 +98,7 @@ __all__ = [
 
 
 @dataclass(frozen=True)
-class Data:
+class Data(AutoFields):
     """The training corpus and its tokenization."""
 
     corpus: str = "stdlib"
@@ -116,7 +116,7 @@ class Data:
     """
     eval_fraction: float = 0.01
     """fraction of the documents held out for evaluation, if the corpus has no
-    validation split"""
+    validation split; finetune_hf raises it for a small file of rows"""
     isolate_documents: bool = False
     """mask attention and loss across the boundaries of packed documents"""
     cache: str | None = None
@@ -406,6 +406,9 @@ class Run(AutoFields):
     """token ids whose rows of a frozen embedding and output head are trained; None: the
     corpus's special tokens that the base model has not learned; empty: none"""
     lora: LoRA = field(default_factory=LoRA)
+    lora_dropout: float = field(default=0.0, kw_only=True)
+    """with lora.rank: probability that an adapter drops an input in training, such as
+    0.05"""
     island: Island | None = None
     """train one model together with other jobs, by streaming gossip; any of its
     flags turns it on, as does --island; None or --no-island: train alone"""

@@ -26,7 +26,7 @@ LAUNCH_FIELDS = (
 TRAINING_FIELDS = (
     *("seed", "length", "z_loss", "balance_loss", "dpo_beta", "ema", "optimizer"),
     *("data.isolate_documents", "data.overlong", "data.order_version"),
-    *("data.share_prefixes", "data.pack_len"),
+    *("data.share_prefixes", "data.pack_len", "lora_dropout"),
     *("groups", "objective", "curation"),
 )
 """The settings, by their stored names, that change only with `allow_change`."""

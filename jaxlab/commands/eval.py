@@ -39,8 +39,9 @@ logger = logs.get_logger(__name__)
 class Evaluation:
     """Prints the loss of a language model on held-out text, as JSON.
 
-    The loss is in nats per token, and comes with perplexity and bits per byte. Given
-    the folder of a GUI agent, --help shows the options for agents.
+    The loss is in nats per token, and comes with perplexity and bits per byte. On
+    preference pairs, a run gets DPO's loss, accuracy and rewards instead. Given the
+    folder of a GUI agent, --help shows the options for agents.
     """
 
     folder: Annotated[str | Path, tyro.conf.Positional, tyro.conf.arg(metavar="FOLDER")]
@@ -49,7 +50,7 @@ class Evaluation:
     """
     corpus: str | None = None
     """corpus to evaluate on: an entire file or folder, or the eval split of a built-in
-    corpus such as pydocs; None: the run's own eval split
+    corpus such as pydocs and of the one that the run trained on; None: the latter
     """
     batches: int = 0
     """maximum number of batches of 16 sequences, as a fixed sample; 0: all"""
@@ -155,8 +156,8 @@ def _is_hf_checkpoint(folder: str | Path) -> bool:
 
 def evaluate_loss(options: Evaluation) -> dict[str, object]:
     """Returns a language model's loss, perplexity and bits per byte."""
-    from jaxlab.data.corpora import BUILTIN_CORPORA
-    from jaxlab.inference import corpus_loss
+    from jaxlab.data.prefixes import has_pairs
+    from jaxlab.inference import corpus_loss, pair_scores
 
     if _is_hf_checkpoint(options.folder) and options.corpus is None:
         raise ConfigError(
@@ -172,8 +173,12 @@ def evaluate_loss(options: Evaluation) -> dict[str, object]:
         model, tokens = _load_corpus(options, model)
         for line in tokens.meta.get("manifest", ()):
             logger.info(line)
-        scores = corpus_loss.score_corpus(model, tokens, options.batches)
-    is_whole = options.corpus not in (None, *BUILTIN_CORPORA)
+        if has_pairs(tokens.flags("eval")) and not _is_hf_checkpoint(options.folder):
+            sequences = options.batches * corpus_loss.BATCH_SIZE
+            scores = pair_scores.score_held_out_pairs(model, tokens, sequences)
+        else:
+            scores = corpus_loss.score_corpus(model, tokens, options.batches)
+    is_whole = options.corpus and model.run.data.validation == options.corpus
     return {
         "run": str(options.folder),
         "step": model.step,
@@ -186,16 +191,24 @@ def evaluate_loss(options: Evaluation) -> dict[str, object]:
 def _load_corpus(options: Evaluation, model: Any) -> tuple[Any, Any]:
     """Returns the model with the settings of its evaluation, and the tokens."""
     from jaxlab.data import hub
-    from jaxlab.inference import corpus_loss
+    from jaxlab.data.prefixes import has_pairs
+    from jaxlab.inference import corpus_loss, pair_scores
     from jaxlab.training import trained
 
     # Use the saved tokenizer: bpe:4096 would train a new one, and a file may move.
     folder = hub.resolve(options.folder, files=hub.TOKENIZER).folder
     tokenizer = str(folder / "tokenizer.json")
-    if options.corpus is not None:
-        model = corpus_loss.select_corpus(model, options.corpus, tokenizer)
-        tokens = trained.load_held_out(model, options.corpus)
+    if (corpus := options.corpus) is not None:
+        tokens = corpus_loss.load_if_trained_on(model, str(folder), corpus, tokenizer)
+        if tokens is None:
+            model = corpus_loss.select_corpus(model, corpus, tokenizer)
+            tokens = trained.load_held_out(model, corpus)
+        else:
+            logger.info(f"the run has trained on {corpus}, so only held-out rows count")
         context = _read_context(options, model)[1]
+        if has_pairs(tokens.flags("eval")) and options.seq_len is None:
+            run = pair_scores.fit_length(model.run, tokens, context)
+            return model._replace(run=run), tokens
         model = corpus_loss.choose_sequences(model, tokens, context, options.seq_len)
         return model, tokens
     own = model.run.data

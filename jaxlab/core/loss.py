@@ -202,11 +202,12 @@ def _sum_dpo_loss(
 
     Returns:
         That sum, and the auxiliary sums of the loss, the pairs, the pairs with a
-        positive margin, and the margins.
+        positive margin, the margins, and the chosen answers' rewards.
     """
     constant = outputs._replace(values=jax.lax.stop_gradient(outputs.values))
-    log_odds_bt = _sum_log_odds(constant, targets, mask_bt, manual)
+    log_odds_bt, chosen_bt = _score_pairs(constant, targets, mask_bt, manual)
     margin_bt = beta * (log_odds_bt - targets.reference)
+    reward_bt = beta * (chosen_bt - targets.chosen_reference)
 
     def sum_losses(logits, targets_bt, weights_bt, axis=-1):
         nll_bt, _ = cross_entropy(logits, targets_bt, manual, axis)
@@ -215,21 +216,26 @@ def _sum_dpo_loss(
     weights_bt = mask_bt * beta * jax.nn.sigmoid(-margin_bt)
     weighted, _ = outputs.sum_over_targets(sum_losses, targets.tokens, weights_bt)
     is_counted_bt = _mark_pairs(targets.pairs)
-    terms = -jax.nn.log_sigmoid(margin_bt), 1.0, margin_bt > 0, margin_bt
+    terms = -jax.nn.log_sigmoid(margin_bt), 1.0, margin_bt > 0, margin_bt, reward_bt
     sums = tuple(jnp.where(is_counted_bt, x, 0.0).sum() for x in terms)
     return sums[0] + weighted - jax.lax.stop_gradient(weighted), sums
 
 
-def compute_log_odds(params: optax.Params, batch_bt: Batch, *, apply: Apply) -> Array:
-    """Returns `log p(chosen) - log p(rejected)` of the pair at each position."""
+def score_pairs(
+    params: optax.Params, batch_bt: Batch, *, apply: Apply
+) -> tuple[Array, Array]:
+    """Returns `log p(chosen) - log p(rejected)` and `log p(chosen)` at each position.
+
+    These are the two references of `PairTargets`, if `params` is the reference model.
+    """
     inputs_bt, targets, mask_bt, segments_bt = jax.tree.map(jnp.asarray, batch_bt)
     outputs, _ = _run_model(apply, params, inputs_bt, segments_bt, is_routed=False)
-    return _sum_log_odds(outputs, targets, mask_bt, manual=False)
+    return _score_pairs(outputs, targets, mask_bt, manual=False)
 
 
-def _sum_log_odds(
+def _score_pairs(
     outputs: _Outputs, targets: PairTargets, mask_bt: Array, manual: bool
-) -> Array:
+) -> tuple[Array, Array]:
     # A pair's positions are consecutive, so this numbers the pairs of the micro-batch.
     numbers_bt = jnp.cumsum(_mark_pairs(targets.pairs), axis=1)
     rows, length = mask_bt.shape
@@ -237,12 +243,14 @@ def _sum_log_odds(
 
     def sum_by_pair(logits, labels_bt2, mask_bt, axis=-1):
         nll_bt, _ = cross_entropy(logits, labels_bt2[..., 0], manual, axis)
-        sums = jnp.zeros(rows * length).at[labels_bt2[..., 1]].add(-mask_bt * nll_bt)
-        return sums.sum(), (sums,)
+        slots = jnp.zeros(rows * length).at[labels_bt2[..., 1]]
+        log_odds = slots.add(-mask_bt * nll_bt)
+        chosen = slots.add(-jnp.maximum(mask_bt, 0) * nll_bt)
+        return log_odds.sum(), (log_odds, chosen)
 
     labels_bt2 = jnp.stack([targets.tokens, slots_bt], axis=-1)
-    _, (log_odds,) = outputs.sum_over_targets(sum_by_pair, labels_bt2, mask_bt)
-    return log_odds[slots_bt]
+    _, (log_odds, chosen) = outputs.sum_over_targets(sum_by_pair, labels_bt2, mask_bt)
+    return log_odds[slots_bt], chosen[slots_bt]
 
 
 def _mark_pairs(pairs_bt: Array) -> Array:

@@ -65,6 +65,29 @@ class LowRank:
     scale: float
     """alpha / rank"""
 
+    def drop_inputs(self, x: Array) -> Array:
+        """Returns what the adapter gets of its matrix's inputs."""
+        return x
+
+
+@partial(
+    jax.tree_util.register_dataclass,
+    data_fields=("a", "b", "keys"),
+    meta_fields=("scale", "rate"),
+)
+@dataclass(frozen=True)
+class LowRankWithDropout(LowRank):
+    """An adapter during one gradient, which drops inputs as peft's `lora_dropout`."""
+
+    rate: float
+    keys: Any
+    """A random key for each stacked layer."""
+
+    def drop_inputs(self, x: Array) -> Array:
+        """Sets inputs to zero, and scales the others so that the mean stays."""
+        is_kept = jax.random.bernoulli(self.keys, 1 - self.rate, x.shape)
+        return jnp.where(is_kept, x / (1 - self.rate), 0)
+
 
 @partial(
     jax.tree_util.register_dataclass, data_fields=("deltas",), meta_fields=("axis",)
@@ -126,6 +149,17 @@ def merge_params(params: chex.ArrayTree, frozen: chex.ArrayTree | None) -> Any:
         return AdaptedMatrix(base, trained)
 
     return jax.tree.map(join, frozen, params, is_leaf=_is_leaf)
+
+
+def add_dropout(weights: chex.ArrayTree, rate: float, key: chex.PRNGKey) -> Any:
+    """Gives each LoRA adapter in the result of `merge_params` its own dropout."""
+    leaves, tree = jax.tree.flatten(weights, is_leaf=_is_leaf)
+    for index, leaf in enumerate(leaves):
+        if isinstance(leaf, AdaptedMatrix) and isinstance(old := leaf.adapter, LowRank):
+            keys = jax.random.split(jax.random.fold_in(key, index), old.a.shape[:-2])
+            adapter = LowRankWithDropout(old.a, old.b, old.scale, rate, keys)
+            leaves[index] = leaf._replace(adapter=adapter)
+    return tree.unflatten(leaves)
 
 
 def split_adapters(weights: chex.ArrayTree) -> tuple[Any, Any]:

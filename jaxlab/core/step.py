@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 import chex
 import jax
@@ -14,13 +14,33 @@ from jaxtyping import Array
 from jaxlab.core.chunked_loss import zeros_like_result
 from jaxlab.core.loss import Apply, summed_loss
 from jaxlab.core.model import DPO_BETA
-from jaxlab.core.param_types import merge_params
+from jaxlab.core.param_types import add_dropout, merge_params
 from jaxlab.core.state import State, TrainState, with_frozen
 from jaxlab.data import Batch, PairTargets
 from jaxlab.parallel import collectives
 
 Gradient = Callable[..., tuple[Any, ...]]
 """`mean_gradient`, options bound: `(params, batch[, frozen]) -> (gradient, loss)`."""
+
+
+class RandomGradient(NamedTuple):
+    """A `Gradient` that also takes the number of the step, as the keyword `step`."""
+
+    function: Gradient
+
+    def __call__(self, *args: Any, **options: Any) -> tuple[Any, ...]:
+        """Calls the function."""
+        return self.function(*args, **options)
+
+
+def compute_gradient(
+    gradient: Gradient, state: State, batch: Batch, **options: Any
+) -> tuple[Any, ...]:
+    """Calls a `Gradient` with the parts of the state that it takes."""
+    frozen = () if state.frozen is None else (state.frozen,)
+    if isinstance(gradient, RandomGradient):
+        options["step"] = state.step
+    return gradient(state.params, batch, *frozen, **options)
 
 
 def mean_gradient(
@@ -34,6 +54,7 @@ def mean_gradient(
     with_counts: bool = False,
     balance_loss: float | None = None,
     dpo_beta: float = DPO_BETA,
+    dropout: tuple[float, chex.PRNGKey] | None = None,
 ) -> tuple[Any, ...]:
     """Computes the gradient of the mean loss, with gradient accumulation.
 
@@ -52,6 +73,7 @@ def mean_gradient(
         balance_loss: for the `apply` of a `Model.routed`, the coefficient of the load
             balancing loss.
         dpo_beta: the scale of the margins, if the batch has preference pairs.
+        dropout: the rate at which LoRA's adapters drop inputs, and the step's key.
 
     Returns:
         The gradient, like `params`, and the mean loss in nats per token, or per pair.
@@ -66,9 +88,17 @@ def mean_gradient(
         balance_loss=balance_loss,
         dpo_beta=dpo_beta,
     )
-    grad_fn = jax.grad(
-        lambda p, micro: loss(merge_params(p, frozen), micro), has_aux=True
-    )
+
+    @partial(jax.grad, has_aux=True)
+    def grad_fn(params: chex.ArrayTree, micro: Batch) -> Any:
+        weights = merge_params(params, frozen)
+        if dropout is not None:
+            rate, key = dropout
+            # Micro-batches and replicas have one key, but other tokens.
+            key = jax.random.fold_in(key, micro.inputs_abt.sum())
+            weights = add_dropout(weights, rate, key)
+        return loss(weights, micro)
+
     if row_axes is not None:
         # The gradient of a replicated value would be all-reduced in every micro-batch.
         # That of a varying one stays local until the sum below.
@@ -84,7 +114,9 @@ def mean_gradient(
         return means
     counts = {"tokens": count, "correct": further[0]}
     if isinstance(batch.targets_abt, PairTargets):
-        counts = {"pairs": count, "correct": further[0], "margin": further[1] / divisor}
+        correct, margins, rewards = further[:3]
+        counts = {"pairs": count, "correct": correct}
+        counts |= {"margin": margins / divisor, "reward_chosen": rewards / divisor}
     if balance_loss is not None:
         tokens_ln = further[-1]
         counts["expert_load"] = tokens_ln.max() * tokens_ln.shape[-1] / divisor
@@ -141,8 +173,7 @@ def train_step(
         >>> print(state.step, f"{metrics['loss']:.3f}")
         1 1.386
     """
-    frozen = () if state.frozen is None else (state.frozen,)
-    return apply_gradient(state, *gradient(state.params, batch, *frozen), **options)
+    return apply_gradient(state, *compute_gradient(gradient, state, batch), **options)
 
 
 def apply_gradient(
@@ -172,7 +203,7 @@ def apply_gradient(
         counts: metrics to pass on: `tokens`, the targets in the loss, and `correct`,
             those of them with the top logit. Experts add `expert_load`, the tokens of
             the busiest one over those of the average one. DPO has `pairs` in place
-            of `tokens`, and their mean `margin`.
+            of `tokens`, and their mean `margin` and `reward_chosen`.
         tx: the optimizer.
         ema: decay of the moving average of the weights.
         on_nonfinite: see above.
@@ -244,7 +275,7 @@ def eval_step(
     Only the first micro-batch is used; evaluation batches have one. With `tokens`, it
     is computed in the pieces of `split_micro_batches`, and those without targets are
     skipped. For preference pairs, it returns the sums of the loss, the pairs, the pairs
-    with a positive margin, and the margins.
+    with a positive margin, the margins, and the chosen answers' rewards.
     """
     batch = jax.tree.map(lambda x: x[:1], batch)
 

@@ -15,6 +15,10 @@ from jaxlab.data.splits import RowHash, hash_messages, hash_text
 from jaxlab.errors import UserError
 from jaxlab.storage import AnyPath
 
+MAX_MESSAGE_CHARACTERS = 2**22
+"""About a million tokens. The tokenizer takes a message whole, in a hundred times its
+size of memory."""
+
 
 class Document(NamedTuple):
     """One named text of a corpus."""
@@ -57,6 +61,7 @@ class ReadOptions(NamedTuple):
     """Whether a preference pair of three strings gets no chat template, as in 0.10."""
     keeps_padded_arguments: bool = False
     """Whether a tool's schema removes no nulls from its calls, as in 0.10."""
+    max_message_characters: int = MAX_MESSAGE_CHARACTERS
 
 
 def _describe_mismatch(kind: str, options: ReadOptions, names: Iterable[str]) -> str:
@@ -231,6 +236,12 @@ def _is_pair(
 def _render_conversation(
     options: ReadOptions, messages: Messages, notes: list[str]
 ) -> list[str]:
+    longest = max((len(message["content"]) for message in messages), default=0)
+    if longest > options.max_message_characters:
+        raise UserError(
+            f"a message has {longest:,} characters, over the limit of "
+            f"{options.max_message_characters:,}; shorten or remove the row"
+        )
     if not options.keeps_padded_arguments:
         drop_padded_arguments(messages)
     render = options.render or join_pair

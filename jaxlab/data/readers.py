@@ -7,6 +7,7 @@ one beyond `MAX_RECORD_CHARACTERS` or `MAX_DEPTH` is rejected before it fills it
 import bz2
 import contextlib
 import csv
+import functools
 import gzip
 import itertools
 import json
@@ -567,6 +568,7 @@ def _check_sizes(rows: Any, file: AnyPath, before: int) -> None:
                 raise _too_large(file, f"row {before + index + 1}")
 
 
+@functools.lru_cache(maxsize=1024)  # for each column of each row
 def fold_name(name: str) -> str:
     """Returns a column's name in lower case, with `_` for spaces and hyphens."""
     return name.strip().lower().replace(" ", "_").replace("-", "_")

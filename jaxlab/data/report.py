@@ -2,9 +2,10 @@
 
 Readers describe a record by notes, one line each. `IN_THE_LOSS`, `AS_CONTEXT` and
 `dropped response: REASON` together occur once for each response. The others are
-`dropped row: REASON`, `dropped: WHAT`, `converted: WHAT`, `unknown role: WHICH` and
-`unused column: NAME`. A further note `omitted: WHAT` marks the loss of something that
-the record teaches, for which the trainer refuses the corpus.
+`dropped row: REASON`, `dropped: WHAT`, `converted: WHAT`, `unknown role: WHICH`,
+`unused column: NAME` and `FOREIGN_TEMPLATE`. A further note `omitted: WHAT` marks the
+loss of something that the record teaches. The trainer refuses a corpus with either of
+the last two.
 """
 
 import dataclasses
@@ -36,6 +37,7 @@ OMITTED_FIELDS = {
 }
 """The note for each field of a response, if it is meant for the loss and not in it."""
 OMITTED_MEDIA = f"{OMITTED_PREFIX}images or other media"
+FOREIGN_TEMPLATE = "another template: a prompt has the markup of another model's chat"
 _MAX_NOTES = 200  # notes quote the data, so there could be as many as records
 _EXAMPLE_TOKENS = 2**16
 _EXAMPLE_PARTS = 8

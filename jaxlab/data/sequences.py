@@ -36,6 +36,7 @@ class PairTargets(NamedTuple):
     tokens: Any  # int32, the token after each input
     pairs: Any  # int32, the pair's index in its token file; -1 for padding
     reference: Any  # float32, the pair's log-odds under the reference model, or 0
+    chosen_reference: Any  # float32, likewise its chosen answer's log-probability
 
 
 class Format(NamedTuple):
@@ -252,7 +253,7 @@ def _gather_packed(
     mask[valid] = flags[used + 1] & IN_LOSS > 0
     if examples.starts_nr.shape[1] == 2:
         mask[valid & (rows % 2 == 0)] *= -1
-        targets = PairTargets(targets, indices, np.zeros_like(mask))
+        targets = PairTargets(targets, indices, *np.zeros((2, *shape_abt), np.float32))
     segments = None if form.eos is None else rows
     return Batch(inputs, targets, mask, tree if form.share_prefixes else segments)
 

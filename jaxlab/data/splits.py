@@ -29,6 +29,7 @@ V2_KEYWORDS = {
 _DATA_SUFFIXES = (*RECORD_SUFFIXES, ".txt", ".text", ".raw", ".tokens")
 SAMPLE_ROWS = 1024
 """The conversations from which the share of each prompt is estimated."""
+_encode_json = json.JSONEncoder(default=str).encode  # `dumps` would make one each time
 
 
 def hash_text(text: str | bytes) -> int:
@@ -137,9 +138,9 @@ def hash_messages(messages: Sequence[Mapping[str, Any]]) -> RowHash:
     Its prompt is the user's first message, so that its continuations stay with it.
     """
     turns = [(x["role"], x["content"].strip(), x.get("tool_calls")) for x in messages]
-    row = json.dumps(turns, default=str)
+    row = _encode_json(turns)
     prompt = next((text for role, text, _ in turns if role == "user"), row)
-    return RowHash(hash_text(json.dumps(prompt.split())), hash_text(row))
+    return RowHash(hash_text(_encode_json(prompt.split())), hash_text(row))
 
 
 def sample_rows(rows: Collection[RowHash]) -> set[RowHash]:

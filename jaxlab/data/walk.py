@@ -142,19 +142,35 @@ def match_glob(
             continue
         is_folder = remote or match.is_dir()
         reason = manifest.NOT_MATCHED if is_folder else manifest.NOT_REGULAR
-        entries.append(Entry(match, str(match), skipped=reason, is_folder=is_folder))
+        entry = Entry(match, str(match), skipped=reason, is_folder=is_folder)
+        error = None if remote or not is_folder else _find_read_error(str(match))
+        entries.append(entry if error is None else _mark_unreadable(entry, error))
     return root, entries
 
 
+def _find_read_error(folder: str) -> OSError | None:
+    try:
+        os.scandir(folder).close()
+    except OSError as error:
+        return error
+    return None
+
+
 def _match_files(pattern: Path) -> Iterator[str]:
-    """Yields the matches of `glob`, but `**` enters no folder twice."""
+    """Yields the matches of `glob`, and the unreadable folders that could hold some.
+
+    `**` enters no folder twice.
+    """
     if "**" not in pattern.parts:
         yield from glob.iglob(str(pattern))
+        for parent in filter(glob.has_magic, map(str, pattern.parents)):
+            yield from filter(_find_read_error, glob.iglob(f"{parent}/"))
         return
     position = pattern.parts.index("**")
     rest = pattern.parts[position + 1 :] or ("*",)
     for start in map(Path, glob.iglob(str(Path(*pattern.parts[:position])))):
         entries = walk_folder(start, follow_links=True)
+        yield from (str(x.path) for x in entries if x.is_folder and x.error)
         parents = {folder for x in entries for folder in Path(x.name).parents}
         for folder in parents:
             yield from _match_files(Path(glob.escape(str(start / folder)), *rest))

@@ -4,22 +4,47 @@ A run, its export and the same weights on the Hub thus read the same rows, in th
 sequences. Only a run's own held-out split is scored with the run's settings.
 """
 
+import contextlib
 import dataclasses
 import math
 
 from jaxlab import config, data
 from jaxlab.data.corpora import BUILTIN_CORPORA
 from jaxlab.data.packing import measure_longest_conversation, pack
-from jaxlab.system import logs, releases
+from jaxlab.errors import UserError
+from jaxlab.system import releases
+from jaxlab.system.files import absolute_path
 from jaxlab.training import trained
+from jaxlab.training.inputs import provenance
 from jaxlab.training.trained import TrainedModel
-
-logger = logs.get_logger(__name__)
 
 TEXT_LENGTH = 512
 """The sequence length for plain text, unless the model's context is shorter."""
 BATCH_SIZE = 16
 """Sequences in a batch; a batch of longer ones than `TEXT_LENGTH` has fewer."""
+
+
+def load_if_trained_on(
+    model: TrainedModel, folder: str, corpus: str, tokenizer: str
+) -> data.Tokens | None:
+    """Returns the run's own corpus with its split; None if `corpus` is another.
+
+    It is the run's own if it has that path, or gives the same training tokens.
+    """
+    inputs = provenance.read_provenance(folder)
+    if inputs is None or corpus in BUILTIN_CORPORA:
+        return None
+    own_path = absolute_path(model.run.data.corpus)
+    options = dataclasses.replace(model.run.data, corpus=corpus, tokenizer=tokenizer)
+    model = model._replace(run=dataclasses.replace(model.run, data=options))
+    with contextlib.suppress(UserError):  # it cannot be read as the run's corpus was
+        tokens = trained.load_held_out(model, corpus)
+        train_hash = provenance.identify_split(tokens).train_hash
+        has_same_tokens = tokens.content_hash == inputs.corpus.content_hash
+        has_same_tokens |= train_hash == inputs.split.train_hash
+        if has_same_tokens or absolute_path(corpus) == own_path:
+            return tokens
+    return None
 
 
 def select_corpus(model: TrainedModel, corpus: str, tokenizer: str) -> TrainedModel:
@@ -29,11 +54,6 @@ def select_corpus(model: TrainedModel, corpus: str, tokenizer: str) -> TrainedMo
     usual held-out split. `tokenizer` becomes the config's `data.tokenizer`.
     """
     own = model.run.data
-    if corpus == own.corpus and corpus not in BUILTIN_CORPORA and model.step:
-        logger.warning(
-            f"warning: the run has trained on most of {corpus}, and all of that is "
-            "scored; omit --corpus to score only its held-out rows"
-        )
     options = dataclasses.replace(
         own,
         corpus=corpus,

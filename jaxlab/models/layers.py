@@ -136,7 +136,9 @@ def apply_kernel(
     if isinstance(kernel, AdaptedMatrix):
         # Merging the adapter would need a full-size gradient.
         adapter = kernel.adapter
-        reduced = adapter.scale * apply_kernel(x, adapter.a, manual)
+        reduced = adapter.scale * apply_kernel(
+            adapter.drop_inputs(x), adapter.a, manual
+        )
         low_rank = apply_kernel(reduced, adapter.b, manual)
         y = apply_kernel(x, kernel.base, manual) + low_rank
         return checkpoint_name(y, ADAPTED_OUTPUT)

@@ -20,7 +20,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jaxlab import optim
 from jaxlab.core.param_types import merge_params
 from jaxlab.core.state import State, bypass_frozen, with_frozen
-from jaxlab.core.step import Gradient, apply_gradient
+from jaxlab.core.step import Gradient, apply_gradient, compute_gradient
 from jaxlab.data import Batch
 from jaxlab.errors import ConfigError
 from jaxlab.optim import drift
@@ -83,18 +83,15 @@ class LocalSGD(DataParallel):
             def manual_step(
                 state: State, batch: Batch
             ) -> tuple[State, dict[str, jax.Array]]:
-                frozen = () if state.frozen is None else (state.frozen,)
-                return update(state, gradient(state.params, batch, *frozen))
+                return update(state, compute_gradient(gradient, state, batch))
 
             return manual_step
 
         def step(state: State, batch: Batch) -> tuple[State, dict[str, jax.Array]]:
-            routed = gradient
+            route = {}
             if self.routing != "fixed":
-                route = _make_route(self.outer, self.routing, state.opt_state)
-                routed = partial(gradient, swap=route)
-            frozen = () if state.frozen is None else (state.frozen,)
-            return apply(state, *routed(state.params, batch, *frozen))
+                route["swap"] = _make_route(self.outer, self.routing, state.opt_state)
+            return apply(state, *compute_gradient(gradient, state, batch, **route))
 
         return _map_replicas(step, shapes, self.mesh, PartitionSpec(None, AXIS))
 

@@ -45,8 +45,8 @@ def auto(value: int | float | str) -> Any:
     replaces the others if the device lacks the dtype, or if the step does not fit into
     its memory. There it tries `remat="none"` first, so a marked `remat` is the policy
     for a CPU and for islands. The defaults of these fields are marked. A marked
-    learning rate is divided by ten for preference pairs, and a marked `batch_size`
-    shrinks as packed rows share prefixes.
+    learning rate is divided by ten for preference pairs, a marked `batch_size`
+    is fitted to the rows, and a marked `data.eval_fraction` grows if they are few.
 
     Examples:
         >>> from jaxlab import config

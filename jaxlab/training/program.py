@@ -21,7 +21,13 @@ from jaxlab.core import lora
 from jaxlab.core.model import Model, VariablesApply, compute_dtype
 from jaxlab.core.param_types import merge_params
 from jaxlab.core.state import State
-from jaxlab.core.step import Gradient, eval_step, mean_gradient, split_micro_batches
+from jaxlab.core.step import (
+    Gradient,
+    RandomGradient,
+    eval_step,
+    mean_gradient,
+    split_micro_batches,
+)
 from jaxlab.data import Batch
 from jaxlab.health.protocol import STATUS_FILE_ENV
 from jaxlab.parallel.mesh import make_mesh, make_partial_mesh, measure_link_delays
@@ -129,6 +135,7 @@ def assemble_program(plan: StatePlan, best: str = "off") -> Program:
     strategy = plan.strategy
     has_frozen = plan.replica_shapes.frozen is not None
     parallel = run.parallel.resolve(model, mesh, run.seq_len, has_frozen, best)
+    checks.check_dropout(run, parallel, mesh.shape["tensor"])
     repeatable = deterministic_options(mesh) if run.deterministic else {}
     step, overlap_report = _build_step(plan, parallel, repeatable)
     tokens = micro_batch_tokens(run, mesh)
@@ -248,7 +255,11 @@ def _build_gradient(plan: StatePlan, with_counts: bool) -> Gradient:
         batch: Batch,
         *frozen: chex.ArrayTree | None,
         swap: Route | None = None,
+        step: Any = None,
     ) -> tuple[Any, ...]:
+        dropout = None
+        if rate := plan.run.lora_dropout:
+            dropout = rate, jax.random.fold_in(jax.random.key(plan.run.seed), step)
         model = plan.route_model(swap) if swap else plan.model
         return mean_gradient(
             params,
@@ -259,9 +270,10 @@ def _build_gradient(plan: StatePlan, with_counts: bool) -> Gradient:
             with_counts=with_counts,
             balance_loss=_choose_balance_loss(plan),
             dpo_beta=plan.run.dpo_beta,
+            dropout=dropout,
         )
 
-    return gradient
+    return RandomGradient(gradient) if plan.run.lora_dropout else gradient
 
 
 def make_job_mesh(run: config.Run) -> Mesh:

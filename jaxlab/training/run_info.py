@@ -28,6 +28,7 @@ from jaxlab.system.flatten import flatten_config
 from jaxlab.system.package import hash_shipped_configs, installed_versions
 from jaxlab.training import metrics
 from jaxlab.training.inputs import rows
+from jaxlab.training.loop.reference import complete_rewards
 from jaxlab.training.program import Program
 
 OVERLAP_FILE = "overlap.txt"
@@ -188,6 +189,8 @@ def find_ineffective_settings(program: Program) -> Iterator[str]:
         yield "parallel.microbatches has no effect without --mesh.stage 2 or more"
     if run.lora != config.LoRA() and not run.lora.rank:
         yield "lora.alpha and lora.target_modules have no effect without --lora.rank"
+    if run.lora_dropout and not run.lora.rank:
+        yield "lora_dropout has no effect without --lora.rank"
     if run.frozen_dtype != "auto" and program.abstract.frozen is None:
         yield "frozen_dtype has no effect without --lora.rank or --trainable"
 
@@ -408,9 +411,10 @@ def step_scalars(values: Mapping[str, np.ndarray]) -> dict[str, float]:
         count = float(values[unit].sum())
         # A replica counts by its tokens in the loss, of which it may have none.
         weights = values[unit].astype(np.float64) / max(count, 1)
-        for name in {"loss", "expert_load", "margin"} & values.keys():
+        for name in {"loss", "expert_load", "margin", "reward_chosen"} & values.keys():
             scalars[f"train/{name}"] = float(np.sum(weights * values[name]))
         count_tag, accuracy_tag = COUNT_TAGS[unit]
         scalars[count_tag] = count
         scalars[accuracy_tag] = float(values["correct"].sum()) / max(count, 1)
+    scalars = complete_rewards(scalars, "train")
     return scalars | {"train/skipped": int(values["skipped"].sum())}

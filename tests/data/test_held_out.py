@@ -3,6 +3,7 @@
 import csv
 import json
 import random
+import re
 from pathlib import Path
 
 import numpy as np
@@ -12,7 +13,7 @@ from jaxlab import data
 from jaxlab.data import splits
 from jaxlab.data.token_files import job
 from jaxlab.errors import UserError
-from tests.data.support.chat import TEMPLATES, make_tokenizer
+from tests.data.support.chat import TEMPLATES, make_tokenizer, write_rows
 
 
 @pytest.fixture(autouse=True)
@@ -201,3 +202,22 @@ def test_validation_rows_of_several_parts_take_two_integers_each(monkeypatch):
     tokens = data.load("set")
     assert read_prompts(tokens, "train") == {f"Order {n}" for n in range(50, 250)}
     assert rules[0].reserved.nbytes == 200 * 16
+
+
+def test_a_mixture_splits_all_its_corpora_by_one_rule(tmp_path):
+    """Alone, a small corpus would raise its cutoff until it holds out a row."""
+    rows = [{"prompt": f"Row {n}?", "completion": " Yes."} for n in range(60)]
+    for small_is_main in True, False:
+        files = [
+            write_rows(tmp_path / f"{len(x)}.jsonl", x)
+            for x in (rows, rows[:30], rows[30:55])
+        ]
+        main, *others = files[::-1] if small_is_main else files
+        mix = [f"{name}=0.2" for name in others]
+        tokens = data.load(main, cache=tmp_path / "cache", mix=mix, eval_fraction=1e-4)
+        corpora = [tokens, *(other.tokens for other in tokens.mix)]
+        held_out, trained = (
+            set(re.findall(r"\d+", "".join(map(tokens.tokenizer.decode, arrays))))
+            for arrays in ([x.eval for x in corpora], [x.train for x in corpora])
+        )
+        assert held_out and not held_out & trained

@@ -342,3 +342,22 @@ def test_a_small_record_file_of_another_kind_is_left_out_with_a_message():
     os.rename("set/seed_tasks.jsonl", "set/valid.jsonl")
     with pytest.raises(UserError, match="valid.jsonl, line 1: no field"):
         load("set")
+
+
+@pytest.mark.parametrize("pattern", ["*/*.txt", "**/*.txt", "*/a.txt"])
+def test_a_glob_reports_a_folder_that_it_cannot_read(tmp_path, monkeypatch, pattern):
+    """Root can read any folder, so the refusal is simulated."""
+    for name in "open", "closed":
+        (tmp_path / name).mkdir()
+    (tmp_path / "open/a.txt").write_text("text")
+    scandir = os.scandir
+
+    def refuse(path):
+        if str(path).rstrip("/").endswith("closed"):
+            raise PermissionError(13, "Permission denied")
+        return scandir(path)
+
+    monkeypatch.setattr(os, "scandir", refuse)
+    entries = corpora.find_corpus(str(tmp_path / pattern)).entries
+    skipped = [(x.path.name, x.skipped, x.error) for x in entries if x.skipped]
+    assert skipped == [("closed", manifest.UNREADABLE, "Permission denied")]

@@ -5,8 +5,10 @@ from datetime import datetime
 import pytest
 
 from jaxlab import data
-from jaxlab.data import chat
+from jaxlab.data import chat, documents
 from jaxlab.data.chat import template
+from jaxlab.data.report import IN_LOSS
+from jaxlab.errors import UserError
 from tests.data.support.chat import TEMPLATES, make_tokenizer, write_rows
 
 DATED = "{{ strftime_now('%d %b %Y') }}" + TEMPLATES["chatml"]
@@ -114,3 +116,30 @@ def test_nulls_that_a_tool_does_not_take_are_padding(
 )
 def test_nulls_that_a_tool_may_take_are_trained(read, parameters):
     assert 'weather {"city": null}' in read(make_call({"city": None}, parameters))
+
+
+def test_a_stop_token_is_in_the_loss_if_the_template_ends_no_answer(tmp_path):
+    """GLM's template opens the next turn instead, with a tag that is a stop token."""
+    source = (
+        "{% for m in messages %}<|{{ m.role }}|>\n{{ m.content }}{% endfor %}"
+        "{% if add_generation_prompt %}<|assistant|>\n{% endif %}"
+    )
+    tokenizer = make_tokenizer(tmp_path / "model", source)
+    answers = [{"role": "assistant", "content": x} for x in ("No.", "Yes.")]
+    row = {"messages": [QUESTION, answers[0], QUESTION, answers[1]]}
+    corpus = write_rows(tmp_path / "a.jsonl", [row])
+
+    def list_loss_tokens(**options):
+        options |= {"cache": tmp_path / "cache", "validation": corpus}
+        tokens = data.load(corpus, str(tmp_path / "model"), **options)
+        return tokens.eval[tokens.flags("eval")[:] & IN_LOSS > 0].tolist()
+
+    *ids, last = list_loss_tokens()
+    assert (tokenizer.decode(ids), last) == ("No.<|user|>Yes.", tokenizer.eos)
+    assert tokenizer.decode(list_loss_tokens(release="0.10")) == "No.Yes."
+
+
+def test_a_message_that_would_exhaust_the_tokenizer_is_named(read):
+    row = {"prompt": "?", "completion": "x" * (documents.MAX_MESSAGE_CHARACTERS + 1)}
+    with pytest.raises(UserError, match="a.jsonl, line 1: a message has 4,194,305 ch"):
+        read(row)

@@ -4,6 +4,7 @@ import dataclasses
 import json
 import math
 import os
+import shutil
 import subprocess
 import sys
 import types
@@ -67,8 +68,12 @@ def test_entire_file_is_evaluated(evaluate, run, tmp_path):
 def test_run_and_its_export_score_the_same_rows(evaluate, run, tmp_path, capsys):
     export = str(tmp_path / "export")
     run_command(["export", run, export, "--dtype", "float32"])
-    corpus = config.load(f"{run}/config.json").data.corpus  # it has trained on that
-    flags = "--corpus", corpus, "--batches", "1"
+    corpus = shutil.copytree(
+        config.load(f"{run}/config.json").data.corpus, tmp_path / "a"
+    )
+    for file in corpus.iterdir():
+        file.write_text(file.read_text()[::-1])
+    flags = "--corpus", str(corpus), "--batches", "1"
     own = evaluate(*flags)
     run_command(["eval", export, *flags])
     exported = json.loads(capsys.readouterr().out)
@@ -77,6 +82,17 @@ def test_run_and_its_export_score_the_same_rows(evaluate, run, tmp_path, capsys)
     assert exported["eval/loss"] == pytest.approx(own["eval/loss"], rel=1e-5)
     for name in "part", "targets", "rows", "seq_len", "sequences":
         assert exported[name] == own[name]
+
+
+@pytest.mark.slow
+def test_the_runs_own_corpus_is_recognized_under_any_name(evaluate, run, tmp_path):
+    copy = shutil.copytree(
+        config.load(f"{run}/config.json").data.corpus, tmp_path / "a"
+    )
+    result = evaluate("--corpus", copy)
+    own = evaluate()
+    assert (result["part"], result["rows"]) == ("held out", own["rows"])
+    assert result["eval/loss"] == pytest.approx(own["eval/loss"], rel=0.05)
 
 
 def make_conversations(*sizes):
@@ -152,7 +168,7 @@ def test_other_corpus_uses_the_tokenizer_of_the_run(tmp_path, capsys):
     flags = "--corpus", corpus, "--batches", "1", "--code", PAIR_FILE
     run_command(["eval", run_config.out, *flags])
     folders = [path.parent for path in (tmp_path / "cache").glob("*/tokenizer.json")]
-    assert len(folders) == 2
+    assert len(folders) == 3  # the other corpus is also split as the run's own is
     assert {load_tokenizer(folder).fingerprint for folder in folders} == {
         load_tokenizer(run_config.out).fingerprint
     }

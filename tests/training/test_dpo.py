@@ -114,6 +114,9 @@ def test_loss_and_gradient_equal_trls(form):
         assert logged[step]["train/loss"] == pytest.approx(row["loss"], abs=1e-4)
         margin = pytest.approx(row["rewards/margins"], abs=1e-4)
         assert logged[step]["train/margin"] == margin
+        for side in "chosen", "rejected":
+            reward = pytest.approx(row[f"rewards/{side}"], abs=1e-4)
+            assert logged[step][f"train/reward_{side}"] == reward
     assert history[-1]["loss"] < 0.5
     run_command(["export", "run", "export"])
     actual = transformers.AutoModelForCausalLM.from_pretrained("export").state_dict()
@@ -141,7 +144,9 @@ def test_it_learns_the_preference(base, flags):
 
 
 @pytest.mark.slow
-def test_a_resume_has_the_same_reference_and_the_export_a_card(base, monkeypatch):
+def test_a_resume_has_the_same_reference_and_the_export_a_card(
+    base, monkeypatch, capsys
+):
     run = parse("--batch-size 1 --checkpoint.every 2")
     expected = train(dataclasses.replace(run, out="whole"), None)
 
@@ -152,9 +157,12 @@ def test_a_resume_has_the_same_reference_and_the_export_a_card(base, monkeypatch
     with pytest.raises(InterruptedError):
         train(run, None, interrupt)
     shutil.copytree("run", "lost")
+    for path in Path("run/reference").glob("*/train-*"):  # as jaxlab 0.10 stored it
+        path.write_text(json.dumps(json.loads(path.read_text())[0]))
     with monkeypatch.context() as patch:
         patch.delattr(restore, "initial_state")  # the base is not loaded again
         chex.assert_trees_all_equal(train(run, None).params, expected.params)
+    assert "train/reward_chosen" not in metrics("run")[6]
     shutil.rmtree("lost/reference")
     train(dataclasses.replace(run, out="lost"), None)
     assert losses("lost") == pytest.approx(losses("whole"), abs=1e-5)
@@ -167,8 +175,17 @@ def test_a_resume_has_the_same_reference_and_the_export_a_card(base, monkeypatch
     assert f"**Held-out loss:** {metrics('run')[6]['eval/loss']:.4f}" in card
     assert '"dpo_beta": 0.1' in card
     assert str(Path.cwd()) not in card and "pairs.jsonl" not in card
-    with pytest.raises(UserError, match="scored against the base model"):
+    with pytest.raises(UserError, match="scored against the weights with which"):
         held_out_loss(load_trained("run"), "pairs.jsonl")
+
+    last = {k: x for k, x in metrics("run")[6].items() if k.startswith("eval/")}
+    del last["eval/quick_loss"]
+    assert last.keys() >= {"eval/reward_chosen", "eval/reward_rejected"}
+    for flags in [], ["--corpus", "other.jsonl"]:
+        capsys.readouterr()
+        run_command(["eval", "run", *flags])
+        scores = json.loads(capsys.readouterr().out)
+        assert {k: scores[k] for k in last} == pytest.approx(last, abs=1e-5)
 
 
 def load_pairs(run):

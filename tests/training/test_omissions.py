@@ -110,3 +110,29 @@ def test_template_that_keeps_the_calls_is_trained_with_and_exported():
     train(dataclasses.replace(run, data=options), None)
     cli.run_command(["export", run.out, "exported"])
     assert get_chat_template(data.load_tokenizer("exported")) == TEMPLATES["chatml"]
+
+
+@pytest.mark.parametrize(
+    "prompt, is_refused",
+    [
+        ("<s>[INST] How many? [/INST]", True),
+        ("<start_of_turn>user\nHow many?<end_of_turn>\n<start_of_turn>model\n", True),
+        ("<|user|>\nHow many?</s>\n<|assistant|>\n", True),
+        (
+            "<|start_header_id|>user<|end_header_id|>\n\nHow many?<|eot_id|>"
+            "<|start_header_id|>assistant<|end_header_id|>\n\n",
+            True,
+        ),
+        ("<|im_start|>user\nHow many?<|im_end|>\n<|im_start|>assistant\n", True),
+        ("<|start|>user\nHow many?<|end|>\n<|start|>assistant\n", False),
+        ("What is [/INST]", False),
+        ("<b>How many</b> has the model", False),
+    ],
+)
+def test_row_with_another_models_template_is_refused(prompt, is_refused):
+    rows = [*PLAIN_ROWS, {"prompt": prompt, "completion": "Three."}]
+    corpus = write_rows(Path("a.jsonl"), rows)
+    if is_refused:
+        with pytest.raises(UserError, match="^a.jsonl, line 4: .* of another model"):
+            check(corpus, "chatml")
+    check(corpus, "chatml", allow_omissions=is_refused)

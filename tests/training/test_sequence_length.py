@@ -12,6 +12,7 @@ from jaxlab.models import hf
 from jaxlab.train import train
 from jaxlab.training import load_tokens
 from jaxlab.training.inputs import provenance, resolve_init, resolve_seq_len
+from jaxlab.training.inputs.resolve import load_with_open_split
 from tests.models.support.gpt import make_model
 from tests.support.runs import metrics
 
@@ -126,3 +127,27 @@ def test_an_epoch_trains_on_every_response_and_a_resume_keeps_the_length():
     write_rows([900] * 12)
     with pytest.raises(UserError, match="length of 640 loses 100.0%"):
         resolve(parse(f"{flags} --epochs 2"))
+
+
+def test_a_length_beyond_the_context_needs_a_change_of_rope():
+    write_rows([100] * 9)
+    assert resolve(parse(f"--seq-len {CONTEXT}")) == CONTEXT
+    with pytest.raises(UserError, match="1001 exceeds the context of base, which is"):
+        resolve(parse("--seq-len 1001"))
+    assert resolve(parse("--seq-len 1001 --model.rope-theta 1e6")) == 1001
+
+
+@pytest.mark.parametrize(
+    "count, flags, fraction",
+    [
+        (300, "", 0.1),
+        (900, "", 0.05),
+        (2600, "", 0.01),
+        (300, "--data.eval-fraction 0.01", 0.01),
+        (300, "--data.corpus book.txt", 0.01),
+    ],
+)
+def test_a_small_file_holds_out_a_larger_fraction(count, flags, fraction):
+    write_rows([8] * count)
+    run, tokens = load_with_open_split(parse(flags), lambda vocab: None)
+    assert run.data.eval_fraction == tokens.meta["eval_fraction"] == fraction

@@ -1,9 +1,10 @@
 """Finds the conversation in a record, by the usual column names or by a mapping."""
 
+import functools
 import itertools
 import re
 from collections.abc import Iterable, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from jaxlab.data.chat.messages import (
     ROLE_FIELDS,
@@ -100,6 +101,30 @@ def parse_columns(columns: Iterable[str]) -> dict[str, str]:
     return mapping
 
 
+class _Layout(NamedTuple):
+    """What the names of a record's columns allow; most records of a file share it."""
+
+    names: Mapping[str, str]
+    """The columns that are not mapped, by folded name."""
+    dialogs: tuple[str, ...]
+    """The names to try for a list of turns."""
+    pairs: tuple[tuple[str, str], ...]
+    """The names to try for a prompt and its response."""
+
+
+@functools.lru_cache(maxsize=256)
+def _find_layout(columns: frozenset[str], mapped_parts: frozenset[str]) -> _Layout:
+    # Of names that differ only in case, the one in lower case wins.
+    names = {fold_name(name): name for name in sorted(columns)}
+
+    def has(part: str, name: str) -> bool:
+        return part in mapped_parts or name in names
+
+    dialogs = (name for name in CONVERSATION_COLUMNS if has("messages", name))
+    pairs = (x for x in _PAIRS if has("prompt", x[0]) and has("response", x[1]))
+    return _Layout(names, tuple(dialogs), tuple(dict.fromkeys(pairs)))
+
+
 class _Row:
     """A record's columns by folded name, which tracks those that are used."""
 
@@ -118,13 +143,10 @@ class _Row:
             except KeyError:
                 if part in ("messages", "prompt", "response"):
                     raise
-        # Of names that differ only in case, the one in lower case wins.
-        names = sorted(set(row) - self.used)
-        self._names = {fold_name(name): name for name in names}
-
-    def has(self, part: str, name: str) -> bool:
-        """Returns whether `part` is mapped, or else whether the column exists."""
-        return part in self._mapping or name in self._names
+        self.layout = _find_layout(
+            frozenset(row.keys() - self.used), frozenset(mapping)
+        )
+        self._names = dict(self.layout.names)
 
     def peek(self, part: str, name: str) -> Any:
         """Returns the value of `part` if it is mapped, or else of the column."""
@@ -219,7 +241,7 @@ def _take_dialog(
     """Reads a column that holds a list of turns."""
     if "prompt" in columns and "messages" not in columns:
         return None
-    for name in CONVERSATION_COLUMNS:
+    for name in row.layout.dialogs:
         turns = parse_cell(row.peek("messages", name))
         certain = "messages" in columns or name in CONVERSATION_COLUMNS[:3]
         if is_blank(turns) or not (certain or isinstance(turns, list)):
@@ -234,22 +256,21 @@ def _take_dialog(
             if (response := row.take("response")) is not None:
                 messages[:] = _append_response(messages, response, columns, notes)
         return messages
-    blank = any(row.has("messages", name) for name in CONVERSATION_COLUMNS[:3])
-    has_other = _find_pair(row) or (not columns and row.has("", "text"))
-    return Messages() if blank and not has_other else None
+    if not set(CONVERSATION_COLUMNS[:3]).intersection(row.layout.dialogs):
+        return None
+    has_other = _find_pair(row) or (not columns and "text" in row.layout.names)
+    return None if has_other else Messages()
 
 
 def _find_pair(row: _Row) -> tuple[str, str] | None:
     """Returns the names of the prompt and response columns, preferring filled ones."""
-    prompts = {name for name in COLUMNS["prompt"] if row.has("prompt", name)}
-    pairs = [p for p in _PAIRS if p[0] in prompts and row.has("response", p[1])]
 
     def count_blanks(pair: tuple[str, str]) -> int:
         prompt = row.peek("prompt", pair[0])
         response = row.peek("response", pair[1])
         return is_blank(prompt) + 2 * is_blank(response)
 
-    return min(pairs, key=count_blanks, default=None)
+    return min(row.layout.pairs, key=count_blanks, default=None)
 
 
 def _take_pair(

@@ -14,6 +14,11 @@ QUESTION = "jaxlabquestion"
 ANSWER = "jaxlabanswer"
 """The contents of the conversation with which a template is probed."""
 _TAG = re.compile(r"<[^<>\s]+>|\[[A-Z_/]+\]")
+_ANSWER_HEADER = re.compile(
+    r"(\[/INST\]|[<\[][^<>\s]*(assistant|Assistant)[^<>\s]*[>\]]|>(assistant|model)\b)"
+    r"\s*(<[^<>\s]+>\s*)*$"
+)
+_HEADER_CHARACTERS = 128
 
 
 class Markup(NamedTuple):
@@ -65,6 +70,29 @@ def infer_markup(
         context_tail=len(whole) - whole.answers[-1][1],
         stops=tuple(filter(None, stops)),
     )
+
+
+def has_any_template(prompt: str) -> bool:
+    """Returns whether a prompt begins with a tag, and ends by opening an answer."""
+    has_opening = _TAG.match(prompt.lstrip()) is not None
+    return has_opening and bool(_ANSWER_HEADER.search(prompt[-_HEADER_CHARACTERS:]))
+
+
+def end_answers(document: Conversation, eos: str) -> Conversation:
+    """Puts a stop token into the loss, for a template that ends an answer with none.
+
+    That is the tag which opens the next turn, as in GLM's template, or lastly `eos`.
+    """
+    has_last_word = not document[document.answers[-1][1] :].strip()
+    ended = Conversation(document.rstrip() + eos if has_last_word else document)
+    spans = []
+    for start, stop in document.answers:
+        tag = _TAG.match(document, stop)
+        spans.append((start, tag.end() if tag else stop))
+    if has_last_word:
+        spans[-1] = spans[-1][0], len(ended)
+    ended.answers = tuple(spans)
+    return ended
 
 
 def join_preformatted(

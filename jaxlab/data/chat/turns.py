@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 from jaxlab.data.chat import preformatted
 from jaxlab.data.chat.messages import Message, Messages, format_value, is_blank
 from jaxlab.data.chat.template import Conversation, Template
-from jaxlab.data.report import AS_CONTEXT, IN_THE_LOSS, OMITTED_FIELDS
+from jaxlab.data.report import AS_CONTEXT, FOREIGN_TEMPLATE, IN_THE_LOSS, OMITTED_FIELDS
 from jaxlab.data.tokenizer import ChatText, Tokenizer
 from jaxlab.errors import UserError
 
@@ -52,11 +52,18 @@ class _Dialect(NamedTuple):
 class Renderer:
     """Renders a record's messages with a chat template, compiled on first use.
 
-    With `shows_today`, the template gets today's date in place of `ROW_DATE`.
+    With `shows_today`, the template gets today's date in place of `ROW_DATE`. With
+    `ends_answers`, a stop token is in the loss even if the template has none there.
     """
 
-    def __init__(self, tokenizer: Tokenizer, shows_today: bool = False):
+    def __init__(
+        self,
+        tokenizer: Tokenizer,
+        shows_today: bool = False,
+        ends_answers: bool = False,
+    ):
         self._tokenizer = tokenizer
+        self._ends_answers = ends_answers
         self._date = None if shows_today else ROW_DATE
 
     @functools.cached_property
@@ -92,7 +99,7 @@ class Renderer:
             UserError: the template rejects the conversation.
         """
         if (document := self._join_preformatted(messages, notes)) is not None:
-            return [document] if document.answers else []
+            return self._end_answers([document] if document.answers else [])
         if messages.is_text:
             notes.append("converted: a pair of whole texts gets no chat template")
             return join_pair(messages, notes) or []
@@ -102,8 +109,18 @@ class Renderer:
             for turn in turns
             if turn["role"] not in self._roles
         ]
+        prompts = (turn["content"] for turn in turns if turn["role"] == "user")
+        if any(map(preformatted.has_any_template, prompts)):
+            notes.append(FOREIGN_TEMPLATE)
         dialog = _Dialog(self._template, self._dialect, turns, messages)
-        return dialog.render_documents(notes)
+        return self._end_answers(dialog.render_documents(notes))
+
+    def _end_answers(self, documents: list[Conversation]) -> list[Conversation]:
+        markup = self._markup
+        if not self._ends_answers or markup is None or markup.ending.strip():
+            return documents
+        eos = self._template.special_tokens.get("eos_token") or ""
+        return [preformatted.end_answers(document, eos) for document in documents]
 
     def _join_preformatted(
         self, messages: Messages, notes: list[str]

@@ -48,6 +48,8 @@ class Options(NamedTuple):
     release: str = releases.CURRENT
     main: Manifest | None = None
     """A mixture's main corpus, whose validation rows the others must not train on."""
+    main_rule: Any = None
+    """The `rule` in that corpus's meta.json, by which the others are split too."""
 
 
 def prepare(
@@ -164,6 +166,8 @@ class CacheEntry:
             key |= split_key(read_meta(self._locate(key)), files, self._split_by)
         else:
             self._split_by = key["split_by"] = "content"
+            if options.main_rule is not None:
+                key["main_rule"] = options.main_rule
         self._key = key
 
     def _make_key(

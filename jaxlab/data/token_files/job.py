@@ -36,7 +36,7 @@ from jaxlab.data.documents import (
     read_file,
 )
 from jaxlab.data.id_columns import TokenIds
-from jaxlab.data.readers import RECORD_SUFFIXES, format_suffix
+from jaxlab.data.readers import MAX_RECORD_CHARACTERS, RECORD_SUFFIXES, format_suffix
 from jaxlab.data.report import Report
 from jaxlab.data.splits import RowHash, SplitRule
 from jaxlab.data.token_files import fetch, spool
@@ -224,6 +224,7 @@ def _run_passes(
         "split": split_method,
         "split_by": job.split_by,
         "split_rule": _identify_rule(job),
+        "rule": [rule.cutoff, sorted(rule.common_prompts)],
         "left_out": left_out,
         **encode.describe_tokenizer(tokenizer),
         "conversations": totals["conversations"],
@@ -283,8 +284,8 @@ def _make_read_options(job: _Job) -> ReadOptions:
     is_earlier = job.reader <= EARLIER_READER
     render = None
     if job.tokenizer is not None and get_chat_template(job.tokenizer):
-        render = Renderer(job.tokenizer, shows_today=is_earlier)
-    return ReadOptions(
+        render = Renderer(job.tokenizer, is_earlier, ends_answers=not is_earlier)
+    options = ReadOptions(
         text_field=job.key["text_field"],
         encoding=job.key.get("encoding"),
         render=render,
@@ -293,6 +294,9 @@ def _make_read_options(job: _Job) -> ReadOptions:
         joins_string_pairs=is_earlier,
         keeps_padded_arguments=is_earlier,
     )
+    if is_earlier:
+        return options._replace(max_message_characters=MAX_RECORD_CHARACTERS)
+    return options
 
 
 def _hash_document(job: _Job, document: Document) -> RowHash:
@@ -377,7 +381,13 @@ def _choose_rule(job: _Job, scans: Sequence[dict[str, Any]]) -> SplitRule:
     )
     validation = np.frombuffer(packed, np.uint64).reshape(-1, 2)
     fraction = None if job.has_files("eval") else job.key["eval_fraction"]
-    return splits.choose_rule(splits.sample_rows(rows), validation, fraction)
+    rule = splits.choose_rule(splits.sample_rows(rows), validation, fraction)
+    if rule.cutoff is None or "main_rule" not in job.key:
+        return rule
+    cutoff, common_prompts = job.key["main_rule"]
+    # Without its own, a corpus with a single prompt would be all in one split.
+    common_prompts = rule.common_prompts.union(common_prompts)
+    return rule._replace(cutoff=cutoff, common_prompts=common_prompts)
 
 
 def _identify_rule(job: _Job) -> str | None:

@@ -121,7 +121,7 @@ def load(
     held_out = None if validation is None else find_source(validation)
     tokens = _load_corpus(source, tokenizer, held_out, options)
     if held_out is None:
-        options = options._replace(main=source.text)
+        options = options._replace(main=source.text, main_rule=_get_rule(tokens))
     mixed = []
     for other, (name, fraction) in zip(others, fractions, strict=True):
         loaded = _load_alike(other, tokens, options, held_out)
@@ -129,6 +129,15 @@ def load(
     if not mixed:
         return tokens
     return tokens._replace(meta=tokens.meta | {"mix": tuple(mixed)})
+
+
+def _get_rule(tokens: Tokens) -> Any:
+    """Returns the rule by which today's reader has split a corpus of conversations."""
+    meta = tokens.meta
+    is_current = meta.get("reader") == corpora.READER_VERSION
+    is_by_rule = meta.get("split") == "document" and meta.get("split_by") == "content"
+    has_rule = is_current and is_by_rule and meta["conversations"]
+    return meta.get("rule") if has_rule else None
 
 
 def _parse_mix(mix: Sequence[str]) -> list[tuple[str, Fraction]]:

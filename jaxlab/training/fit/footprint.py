@@ -54,7 +54,7 @@ def abstract_batch(program: Program, tokens: Tokens | None = None) -> Batch:
     segments = ids if is_isolated else None
     if rows.shares_prefixes(run, tokens):
         segments = PrefixTree(ids, ids)
-    targets = PairTargets(ids, ids, weights) if rows.has_pairs(tokens) else ids
+    targets = PairTargets(ids, ids, weights, weights) if rows.has_pairs(tokens) else ids
     return Batch(ids, targets, weights, segments)
 
 

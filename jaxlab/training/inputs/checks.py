@@ -1,6 +1,6 @@
 """Rejects a run whose fields are out of range or incompatible, before compilation."""
 
-from jaxlab.config import Run
+from jaxlab.config import GPT, Parallel, Run
 from jaxlab.core.model import SupportsMeshCheck, implements
 from jaxlab.data.packing import LENGTH_UNIT
 from jaxlab.errors import ConfigError
@@ -94,6 +94,23 @@ def check_strategy(run: Run) -> None:
         raise ConfigError(
             f"optimizer {name} and optimizer.inner {type(inner).__name__} both average "
             "replicas of the model; pass --optimizer.inner adamw or muon"
+        )
+
+
+def check_dropout(run: Run, parallel: Parallel, tensor: int) -> None:
+    """Raises ConfigError unless `lora_dropout` is possible, in that resolved mode."""
+    rate = run.lora_dropout
+    if not 0 <= rate < 1:
+        raise ConfigError(f"lora_dropout is {rate}, and must be at least 0 and below 1")
+    if rate and not isinstance(run.model, GPT):
+        raise ConfigError(
+            f"lora_dropout is {rate}, but a custom model receives its adapters merged; "
+            "set it to 0"
+        )
+    if rate and parallel.is_manual and tensor > 1:
+        raise ConfigError(
+            f"lora_dropout is {rate}, which parallel.overlap {parallel.overlap} does "
+            "not support; pass --parallel.overlap off"
         )
 
 

@@ -80,9 +80,8 @@ def check_scorable(tokens: data.Tokens) -> None:
     """Raises `UserError` if the held-out loss needs more than the trained model."""
     if has_pairs(tokens.flags("eval")):
         raise UserError(
-            "preference pairs are scored against the base model, which only `jaxlab "
-            "train` does: see eval/accuracy in the run's metrics.jsonl, or evaluate on "
-            "conversations with --corpus"
+            "preference pairs are scored against the weights with which a run began: "
+            "pass its folder to `jaxlab eval`, or evaluate on conversations"
         )
 
 

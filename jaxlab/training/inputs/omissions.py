@@ -1,7 +1,7 @@
-"""Refuses a new run that would omit what its rows teach, such as tool calls."""
+"""Refuses a new run that would not learn what its rows teach, such as tool calls."""
 
 from jaxlab import config, data
-from jaxlab.data.report import OMITTED_MEDIA, OMITTED_PREFIX, Report
+from jaxlab.data.report import FOREIGN_TEMPLATE, OMITTED_MEDIA, OMITTED_PREFIX, Report
 from jaxlab.errors import UserError
 
 
@@ -13,6 +13,12 @@ def check_omissions(options: config.Data, tokens: data.Tokens) -> None:
         if "report" not in corpus.meta:  # as with shards
             continue
         report = Report.from_json(corpus.meta["report"])
+        if (where := report.first.get(FOREIGN_TEMPLATE)) is not None:
+            raise UserError(
+                f"{where}: the prompt already has the chat template of another model, "
+                "and would get this model's around it; remove that markup, or pass "
+                "--data.allow-omissions to train on it as the user's text"
+            )
         for note, where in report.first.items():
             if note.startswith(OMITTED_PREFIX):
                 raise UserError(_format_refusal(note, report.notes[note], where))

@@ -22,6 +22,9 @@ LENGTH_MULTIPLE = 128
 """A chosen sequence length is a multiple of this, as attention kernels prefer."""
 MAX_LOST_FRACTION = 0.05
 """The share of the tokens in the loss that a run may lose without being told to."""
+EVAL_FRACTIONS = (0.02, 0.05, 0.1)
+MAX_HELD_OUT_ROWS = 50
+"""An open `eval_fraction` becomes the largest of these that holds out no more rows."""
 
 
 def resolve_init(run: config.Run) -> config.Run:
@@ -177,13 +180,40 @@ def load_tokens(
     )
 
 
+def load_with_open_split(
+    run: config.Run, before_bpe: Callable[[int], None]
+) -> tuple[config.Run, data.Tokens]:
+    """Loads a run's tokens; an open `eval_fraction` grows for a small file of rows."""
+
+    def load(fraction: float) -> tuple[config.Run, data.Tokens]:
+        options = dataclasses.replace(run.data, eval_fraction=fraction)
+        tokens = load_tokens(options, options.corpus, before_bpe)
+        return dataclasses.replace(run, data=options), tokens
+
+    if not is_auto(run.data, "eval_fraction"):
+        return load(run.data.eval_fraction)
+    if (stored := resume.read_resumed_json(run)) is not None:
+        return load(stored["data"]["eval_fraction"])
+    first = float(run.data.eval_fraction)
+    resolved, tokens = load(first)
+    # The other corpora of a mixture may be large, and would lose that fraction too.
+    is_split = tokens.meta.get("split") == "document" and not run.data.validation
+    if not is_split or tokens.flags("train") is None or tokens.mix:
+        return resolved, tokens
+    count = sum(tokens.meta["documents"].values())
+    larger = (x for x in EVAL_FRACTIONS if x * count <= MAX_HELD_OUT_ROWS)
+    fraction = max(larger, default=first)
+    return load(fraction) if fraction > first else (resolved, tokens)
+
+
 def resolve_seq_len(run: config.Run, tokens: data.Tokens) -> config.Run:
     """Gives a fine-tune the length of its conversations, unless `seq_len` is set.
 
     A run that resumes keeps its length.
 
     Raises:
-        UserError: the length loses many responses, and `data.overlong` is "auto".
+        UserError: the length loses many responses, and `data.overlong` is "auto"; or a
+            new run would exceed its base model's context.
     """
     corpora = {run.data.corpus: tokens} | {x.name: x.tokens for x in tokens.mix}
     longest = [_measure_longest_example(run, x) for x in corpora.values()]
@@ -194,10 +224,24 @@ def resolve_seq_len(run: config.Run, tokens: data.Tokens) -> config.Run:
             length = max(_round_up(size) or run.seq_len for size in longest)
             length = min(length, read_context(run.init) or run.seq_len)
         run = dataclasses.replace(run, seq_len=int(length))
+    _check_context(run)
     if run.data.overlong == "auto" and 0 < run.seq_len < max(longest):
         for name, corpus in corpora.items():
             _check_lost_tokens(run, name, corpus, max(longest))
     return run
+
+
+def _check_context(run: config.Run) -> None:
+    """Rejects positions that a published model has not seen, unless RoPE is changed."""
+    is_extended = {"rope_theta", "rope_scaling"} & {*run.model_overrides}
+    if run.init.path is None or is_extended or saved_run.is_run(run.init.path):
+        return
+    context = run.init.read_context()
+    if 0 < context < run.seq_len and resume.read_resumed_json(run) is None:
+        raise UserError(
+            f"--seq-len {run.seq_len} exceeds the context of {run.init.path}, which is "
+            f"{context}; lower it, or extend the context with --model.rope-theta"
+        )
 
 
 def _check_lost_tokens(

@@ -19,6 +19,7 @@ from jaxlab.errors import UserError
 from jaxlab.redaction import redact_urls
 from jaxlab.system import allocator, coordination
 from jaxlab.training.loop.input_pipeline import open_held_out
+from jaxlab.training.loop.reference import summarize_pairs
 from jaxlab.training.program import Program
 
 _AGREEMENT_TIMEOUT_MS = 10_000
@@ -101,10 +102,8 @@ def _compute_scores(
             "its batches have no token in the loss; raise --evaluate.batches"
         )
     scores = {"eval/loss": mean_loss(sums)[0]}
-    for tag, total in zip(("eval/accuracy", "eval/margin"), pair_sums, strict=False):
-        scores[tag] = float(total / count)
     if pair_sums:
-        scores["eval/pairs"] = float(count)
+        scores |= summarize_pairs(sums)
     if replica_sums:
         scores |= program.strategy.eval_metrics(replica_sums)
     return scores

@@ -48,8 +48,8 @@ def open_input_pipelines(
         two_epochs = 2 * count_sequences(run, tokens) // run.batch_size + 1
         stop = min(run.steps, start + two_epochs)
         batches = _index_training(program, tokens, offset, None)[start:stop]
-        log_odds = reference.compute("train", tokens, batches)
-        training = training.map(partial(attach_reference, log_odds))
+        scores = reference.compute("train", tokens, batches)
+        training = training.map(partial(attach_reference, scores))
     prefetched = stack.enter_context(
         data.prefetch(training, start=start, threads=run.data.threads)
     )
@@ -117,17 +117,17 @@ def open_held_out(
         pack_len=run.data.pack_len,
         shards=count_batch_shards(program.mesh),
     )
-    log_odds = None
+    scores = None
     if reference is not None:
-        log_odds = reference.compute("eval", tokens, index())
+        scores = reference.compute("eval", tokens, index())
     put = partial(put_local_batch, program.mesh)
 
     @cache
     def select(count: int | None) -> Any:
         held_out = index(rows=local, subsample=count and count * rows)
-        if log_odds is None:
+        if scores is None:
             return held_out
-        return held_out.map(partial(attach_reference, log_odds))
+        return held_out.map(partial(attach_reference, scores))
 
     def read_held_out(count: int | None = None) -> Iterator[data.Batch]:
         with data.prefetch(select(count), threads=run.data.threads) as batches:

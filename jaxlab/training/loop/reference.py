@@ -5,17 +5,19 @@ kept in the run folder, so a resumed run has the same ones and needs no second m
 """
 
 import json
+import math
 import time
 from collections.abc import Callable
 from functools import cache, partial
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 from jax.sharding import NamedSharding, PartitionSpec
 
 from jaxlab import config, storage
-from jaxlab.core.loss import compute_log_odds
+from jaxlab.core.loss import score_pairs
 from jaxlab.core.model import VariablesApply
 from jaxlab.core.state import State
 from jaxlab.core.step import split_micro_batches
@@ -56,7 +58,7 @@ class Reference:
         self._score = jax.jit(partial(_score, program), out_shardings=replicated)
 
     def compute(self, split: str, tokens: Tokens, batches: Any) -> np.ndarray:
-        """Returns the log-odds of a split's pairs; NaN for those in no batch.
+        """Returns `score_pairs` of a split, [2, pairs]; NaN for those in no batch.
 
         The dataset `batches` has the rows of all processes.
         """
@@ -64,51 +66,79 @@ class Reference:
         flags: Any = tokens.flags(split)
         load = partial(_load, path, len(find_spans(flags).document_starts))
         stored = np.array(broadcast_from_process_0(load), np.float32)
-        log_odds = stored.copy()
+        scores = stored.copy()
         last_save = time.monotonic()
         for number, batch in enumerate(batches, 1):
-            self._fill(log_odds, batch)
+            self._fill(scores, batch)
             if number == len(batches) or time.monotonic() > last_save + SAVE_INTERVAL_S:
-                if not np.array_equal(log_odds, stored, equal_nan=True):
-                    _save(path, log_odds)
+                if not np.array_equal(scores, stored, equal_nan=True):
+                    _save(path, scores)
                     logger.info(f"reference {split}: {number}/{len(batches)} batches")
                 last_save = time.monotonic()
-        return log_odds
+        return scores
 
-    def _fill(self, log_odds: np.ndarray, batch: Batch) -> None:
+    def _fill(self, scores: np.ndarray, batch: Batch) -> None:
         """Scores a batch, if it has pairs without a result."""
         pairs_abt = batch.targets_abt.pairs
-        is_new_abt = (pairs_abt >= 0) & np.isnan(log_odds[pairs_abt])
+        is_new_abt = (pairs_abt >= 0) & np.isnan(scores[0, pairs_abt])
         if not is_new_abt.any():
             return
         mesh = self._program.mesh
         rows = pairs_abt.shape[1]
         local = local_rows(mesh, rows)
         batch = put_batch(mesh, jax.tree.map(lambda x: x[:, local], batch), rows, local)
-        scores_abt = np.asarray(self._score(self._get_weights(), batch))
-        log_odds[pairs_abt[is_new_abt]] = scores_abt[is_new_abt]
+        scores_2abt = np.asarray(self._score(self._get_weights(), batch))
+        scores[:, pairs_abt[is_new_abt]] = scores_2abt[:, is_new_abt]
 
 
-def attach_reference(log_odds: np.ndarray, batch: Batch) -> Batch:
+def attach_reference(scores: np.ndarray, batch: Batch) -> Batch:
     """Returns a batch whose targets have the results of `Reference.compute`."""
     targets = batch.targets_abt
-    reference = np.where(targets.pairs >= 0, log_odds[targets.pairs], 0)
-    return batch._replace(targets_abt=targets._replace(reference=reference))
+    log_odds, chosen = np.where(targets.pairs >= 0, scores[:, targets.pairs], 0)
+    targets = targets._replace(reference=log_odds, chosen_reference=chosen)
+    return batch._replace(targets_abt=targets)
+
+
+def summarize_pairs(sums: list[tuple[Any, ...]]) -> dict[str, float]:
+    """Reduces `eval_step`'s sums over preference pairs to their metrics."""
+    totals = np.sum(jax.device_get(sums), axis=0, dtype=np.float64).tolist()
+    loss, count, correct, margins, rewards = totals
+    scores = {
+        "eval/loss": loss / count,
+        "eval/accuracy": correct / count,
+        "eval/margin": margins / count,
+        "eval/reward_chosen": rewards / count,
+        "eval/pairs": count,
+    }
+    return complete_rewards(scores, "eval")
+
+
+def complete_rewards(scalars: dict[str, float], group: str) -> dict[str, float]:
+    """Adds the rejected answers' reward, or removes an unknown `reward_chosen`."""
+    scalars = dict(scalars)
+    chosen = scalars.pop(f"{group}/reward_chosen", math.nan)
+    if not math.isnan(chosen):
+        scalars[f"{group}/reward_chosen"] = chosen
+        scalars[f"{group}/reward_rejected"] = chosen - scalars[f"{group}/margin"]
+    return scalars
 
 
 def _score(program: Program, weights: Any, batch: Batch) -> jax.Array:
-    """Returns `compute_log_odds` of each micro-batch."""
+    """Returns `score_pairs` of each micro-batch, [2, a, b, t]."""
     tokens = micro_batch_tokens(program.run, program.mesh)
     pieces = batch if tokens is None else split_micro_batches(batch, tokens)
-    score = partial(compute_log_odds, weights, apply=VariablesApply(program.model))
-    return jax.lax.map(score, pieces).reshape(batch.mask_abt.shape)
+    score = partial(score_pairs, weights, apply=VariablesApply(program.model))
+    return jnp.stack(jax.lax.map(score, pieces)).reshape(2, *batch.mask_abt.shape)
 
 
-def _load(path: storage.AnyPath, pairs: int) -> list[float]:
-    return json.loads(path.read_text()) if path.is_file() else [np.nan] * pairs
+def _load(path: storage.AnyPath, pairs: int) -> list[list[float]]:
+    unknown = [math.nan] * pairs
+    stored = json.loads(path.read_text()) if path.is_file() else [unknown, unknown]
+    # jaxlab 0.10 stored only the log-odds, and the run may no longer have its base.
+    return stored if isinstance(stored[0], list) else [stored, unknown]
 
 
-def _save(path: storage.AnyPath, log_odds: np.ndarray) -> None:
+def _save(path: storage.AnyPath, scores: np.ndarray) -> None:
     if jax.process_index() == 0:
         path.parent.mkdir(parents=True, exist_ok=True)
-        storage.write_text(path, json.dumps(log_odds.tolist()))
+        storage.write_text(path, json.dumps(scores.tolist()))

@@ -32,13 +32,14 @@ from jaxlab.system import logs
 from jaxlab.training import loggers, precompile, restore, resume, run_info, saved_run
 from jaxlab.training.fit.job import build_fitted_program
 from jaxlab.training.fit.search import suggest_remedies
-from jaxlab.training.inputs import checks, load_tokens, provenance, resolve_init, rows
+from jaxlab.training.inputs import checks, provenance, resolve_init, rows
 from jaxlab.training.inputs.held_out import (
     Schedule,
     describe_few_rows,
     plan_evaluations,
 )
 from jaxlab.training.inputs.omissions import check_omissions
+from jaxlab.training.inputs.resolve import load_with_open_split
 from jaxlab.training.inputs.step_size import resolve_step
 from jaxlab.training.inputs.trainable_tokens import choose_trainable_tokens
 from jaxlab.training.loop import evaluator, hosts, snapshot_schedule
@@ -304,7 +305,7 @@ def _load_inputs(
     names = provenance.name_base(run.init), provenance.name_corpus(run.data)
     run = resolve_init(provenance.pin_inputs(run, before))
     before_bpe = partial(compiler.guess_program, run)
-    tokens = load_tokens(run.data, run.data.corpus, before_bpe)
+    run, tokens = load_with_open_split(run, before_bpe)
     if before is None:
         check_omissions(run.data, tokens)
     run = rows.adapt_to_rows(run, tokens, resumes=before is not None)
