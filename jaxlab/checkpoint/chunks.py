@@ -25,6 +25,7 @@ from jaxlab.checkpoint import layout
 from jaxlab.checkpoint.layout import CorruptionError
 from jaxlab.checkpoint.shards import Range
 from jaxlab.storage import AnyPath
+from jaxlab.system import save_reports
 
 CHUNK_BYTES = 2**22
 BATCH_BYTES = 2**30
@@ -155,6 +156,7 @@ def write_blocks(blocks: Sequence[Block], folder: AnyPath, upload: bool) -> None
             for write in writes:
                 write.result()
             transaction.commit_sync()
+            save_reports.report()
             if upload:
                 _move_files(memory / f"{DATA}/", folder / DATA)
         if upload:
@@ -165,6 +167,7 @@ def _move_files(memory: Any, folder: AnyPath) -> None:
     def move(key: bytes) -> None:
         layout.write_file(folder, key.decode(), memory[key])
         del memory[key]
+        save_reports.report()
 
     layout.map_threads(move, memory.list().result())
 

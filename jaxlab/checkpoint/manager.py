@@ -131,6 +131,13 @@ class Checkpoints:
             "checkpoints are intact)"
         ) from error
 
+    def check(self) -> None:
+        """Raises as `wait` does if the pending save has already failed."""
+        if self.pending is not None:
+            future, _ = self.pending
+            if future.done() and future.exception() is not None:
+                self.wait()
+
     def close(self) -> None:
         """Waits for the pending save, like `wait`."""
         self.wait()
@@ -304,9 +311,9 @@ def save(
 ) -> bool:
     """Starts an asynchronous save; the state may be donated once this returns.
 
-    First waits for any pending save. If that one failed, its error is raised and
-    nothing is saved; the next call starts afresh. A save that is pending when the
-    program exits is finished.
+    First waits for any pending save. If that one failed, this one is started all the
+    same, and then the error is raised. A save that is pending when the program exits is
+    finished.
 
     Args:
         manager: from `open_checkpoints`.
@@ -326,9 +333,10 @@ def save(
             folder of orbax it is required if the last checkpoint has some.
 
     Returns:
-        False if skipped, because this step or a later one has a checkpoint.
+        False if skipped, because this step has a checkpoint.
 
     Raises:
+        ConfigError: only a later step has a checkpoint, and `force` is not set.
         UserError: this or the previous save failed. Earlier checkpoints are intact.
 
     Examples:
@@ -339,12 +347,36 @@ def save(
         True
     """
     _check_writable(manager)
-    step = check_step(step)
-    manager.wait()
+    arguments = state, description, metrics, force, before_commit, custom_metadata
+    start = functools.partial(_start_save, manager, check_step(step), *arguments)
+    try:
+        manager.wait()
+    except UserError:
+        start()
+        raise
+    return start()
+
+
+def _start_save(
+    manager: Checkpoints,
+    step: int,
+    state: Any,
+    description: dict[str, Any] | None,
+    metrics: Mapping[str, Any] | None,
+    force: bool,
+    before_commit: Callable[[], object] | None,
+    custom_metadata: Mapping[str, Any] | None,
+) -> bool:
+    """Implements `save`, once no other save is pending."""
     encoded = records.encode_metrics(metrics)
     abandoned = _list_abandoned(manager, step) if force else []
     existing = [x for x in list_steps(manager) if x not in abandoned]
-    if existing and step <= existing[-1]:
+    if existing and step < existing[-1] and step not in existing:
+        raise ConfigError(
+            f"cannot save step {step}, as {manager.folder} is at step {existing[-1]}; "
+            "resume from that, choose another folder, or roll back with force=True"
+        )
+    if step in existing:
         _roll_back(manager, abandoned)
         # Any other checkpoint of this step holds another state than the one measured.
         if encoded and step in manager.lineage & _list_own(manager):
@@ -352,7 +384,7 @@ def save(
         elif encoded:
             _warn(
                 f"step {step} and its metrics were not saved, as {manager.folder} has "
-                f"a checkpoint of step {step if step in existing else existing[-1]}"
+                "a checkpoint of that step"
             )
         return False
     _check_metadata(custom_metadata)

@@ -39,15 +39,30 @@ def describe_database(folder: AnyPath, name: str) -> dict[str, dict[str, Any]]:
     return dict(zip(paths, layout.map_threads(describe, paths.values()), strict=True))
 
 
-def write_manifest(folder: AnyPath, files: Mapping[str, Mapping[str, Any]]) -> None:
-    """Writes `manifest.json`, from a checkpoint's entries by relative path."""
+def write_manifest(
+    folder: AnyPath, files: Mapping[str, Mapping[str, Any]], nonfinite: int = 0
+) -> None:
+    """Writes `manifest.json`, from a checkpoint's entries by relative path.
+
+    `nonfinite` is the number of its arrays that have a NaN or an infinity.
+    """
     hashed = {name: entry for name, entry in files.items() if "sha256" in entry}
     sizes = {name: entry["size"] for name, entry in files.items() if name not in hashed}
     manifest = {"version": VERSION, "files": hashed} | (
         {"sizes": sizes} if sizes else {}
     )
+    if nonfinite:
+        manifest["nonfinite"] = nonfinite
     text = json.dumps(manifest, indent=1)
     layout.write_file(folder, MANIFEST, text.encode())
+
+
+def count_nonfinite(folder: AnyPath) -> int:
+    """Returns `nonfinite` of `write_manifest`; 0 if a manifest does not record it."""
+    with contextlib.suppress(ValueError, KeyError, TypeError):
+        with layout.detect_missing(folder, MANIFEST):
+            return int(json.loads((folder / MANIFEST).read_bytes())["nonfinite"])
+    return 0
 
 
 def read_digest(folder: AnyPath, *names: str) -> str | None:

@@ -1,5 +1,7 @@
 """The shortest way to make a training loop resumable."""
 
+import contextlib
+import weakref
 from collections.abc import Mapping
 from typing import Any, NamedTuple, SupportsIndex
 
@@ -8,14 +10,31 @@ import jax
 from jaxlab.checkpoint import layout, leaves, manager, ranking, records
 from jaxlab.checkpoint.records import BEST_METRIC
 from jaxlab.errors import CheckpointError, ConfigError
-from jaxlab.parallel.multihost import broadcast_from_process_0
-from jaxlab.storage import AnyPath
+from jaxlab.parallel.multihost import broadcast_from_process_0, create_on_process_0
+from jaxlab.storage import AnyPath, locked_folder
 from jaxlab.system import pauses, preemption
 from jaxlab.system.logs import Sink, get_logger
 
 logger = get_logger(__name__)
 _MAX_NAMES = 5
 """The number of ignored files that a warning names."""
+
+
+class _Lock:
+    """A folder's lock, which is released once no `Saver` of this process needs it."""
+
+    def __init__(self, root: AnyPath) -> None:
+        stack = contextlib.ExitStack()
+        stack.enter_context(locked_folder(root))
+        weakref.finalize(self, stack.close)
+
+
+_locks: weakref.WeakValueDictionary[AnyPath, _Lock] = weakref.WeakValueDictionary()
+
+
+def _take_lock(root: AnyPath) -> _Lock:
+    lock = _locks[root] = _locks.get(root) or _Lock(root)
+    return lock
 
 
 class Resumed(NamedTuple):
@@ -34,6 +53,8 @@ class Saver:
     `jax.distributed`, all processes save one step after any has received SIGTERM, and
     then continue, as with orbax's manager.
 
+    The first save locks the folder against other jobs, for as long as this exists.
+
     Attributes:
         checkpoints: the open folder.
     """
@@ -43,6 +64,8 @@ class Saver:
         self._every = every
         self._last = step
         self._awaits_preemption = True
+        self._is_locked = False
+        self._lock: _Lock | None = None  # only process 0 has it
 
     def __call__(
         self,
@@ -56,6 +79,9 @@ class Saver:
 
         If the step has been saved already, `metrics` are added to its checkpoint.
         `custom_metadata` is stored with a new one, as by `checkpoint.save`.
+
+        Raises:
+            UserError: the previous save has failed; a due one is still started.
         """
         step = manager.check_step(step)
         is_preempted = self._poll_preemption(step)
@@ -64,6 +90,7 @@ class Saver:
         steps = manager.list_steps(self.checkpoints) if metrics else []
         adds_metrics = step in steps and step in self.checkpoints.lineage
         if not (is_due or adds_metrics or self._is_among_best(metrics)):
+            self.checkpoints.check()
             return False
         if step < self._last and not adds_metrics:
             raise ConfigError(
@@ -71,13 +98,20 @@ class Saver:
                 f"{self._last}; count on from the step that `resume` returned"
             )
         with pauses.pause("checkpoint"):
-            started = manager.save(
-                self.checkpoints,
-                step,
-                state,
-                metrics=metrics,
-                custom_metadata=custom_metadata,
-            )
+            if not self._is_locked:
+                root = self.checkpoints.root
+                self._lock = create_on_process_0(lambda: _take_lock(root))
+                self._is_locked = True
+            try:
+                started = manager.save(
+                    self.checkpoints,
+                    step,
+                    state,
+                    metrics=metrics,
+                    custom_metadata=custom_metadata,
+                )
+            finally:  # it may have started this save, and raised for the previous one
+                self._last = max(self._last, self.checkpoints.writing)
         self._last = max(self._last, step)
         return started
 

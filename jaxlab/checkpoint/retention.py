@@ -6,7 +6,7 @@ import dataclasses
 import itertools
 from collections.abc import Iterable, Iterator, Mapping
 
-from jaxlab.checkpoint import layout, records
+from jaxlab.checkpoint import layout, manifest, records
 from jaxlab.errors import UserError
 from jaxlab.storage import AnyPath
 from jaxlab.system.logs import get_logger
@@ -133,9 +133,26 @@ def _remove_if_expired(
     if loss is not None:
         for rival in set(policy.list_best(steps)) - {step, current}:
             policy.set_loss(rival, records.inspect_folder(folders[rival]).loss)
-    if step in policy.select(steps, current):
+    if step in policy.select(steps, current) or _is_last_finite(folders, steps, step):
         return False
     layout.discard(folder)
+    return True
+
+
+def _is_last_finite(folders: Mapping[int, AnyPath], steps: set[int], step: int) -> bool:
+    """Returns whether every later checkpoint has more arrays that are not finite.
+
+    They are counted, because a sound state may have some, such as a mask.
+    """
+    later = sorted((x for x in steps if x > step), reverse=True)
+    if not later or not manifest.count_nonfinite(folders[later[0]]):
+        return False
+    own = manifest.count_nonfinite(folders[step])
+    if any(manifest.count_nonfinite(folders[x]) <= own for x in later):
+        return False
+    logger.warning(
+        f"{folders[step]} is kept, as later checkpoints have NaN or infinity"
+    )
     return True
 
 

@@ -21,7 +21,7 @@ _FLAX_PREFIX = "checkpoint_"
 _FRACTION = re.compile(r"[0-9](\.|e[-+])[0-9]+$")
 """The end of a name whose step is a float, which Flax allows."""
 _EXPECTED = re.compile(
-    rf"{layout.QUARANTINE}|{layout.ROLLED_BACK}|snapshots|metadata|\..*"
+    rf"{layout.QUARANTINE}|{layout.ROLLED_BACK}|snapshots|metadata|lock|\..*"
     rf"|events\.out\.tfevents\..*|.*{re.escape(layout.STAGING)}.*"
 )
 """Names that are no checkpoints: jaxlab's, orbax's, hidden ones and TensorBoard's."""

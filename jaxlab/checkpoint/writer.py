@@ -25,12 +25,13 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import jax
+import numpy as np
 
 from jaxlab.checkpoint import chunks, layout, manifest
 from jaxlab.checkpoint.retention import Remaining
 from jaxlab.errors import UserError
 from jaxlab.storage import AnyPath, check_lock
-from jaxlab.system import coordination
+from jaxlab.system import coordination, save_reports
 from jaxlab.system.logs import get_logger
 from jaxlab.system.private_names import find_private
 
@@ -41,6 +42,8 @@ _unreported: dict[Future[Remaining], str] = {}
 """The saves whose outcome nobody has waited for, and their checkpoints' paths."""
 Files = dict[str, Any]
 """The manifest's entries, by relative path."""
+Receipt = tuple[Files, list[str]]
+"""The files that a process has written, and its leaves that are not finite."""
 Metadata = Future[dict[str, bytes]]
 """The finished result of a request's `make_metadata`, or its error."""
 
@@ -71,6 +74,7 @@ def start_save(request: SaveRequest) -> Future[Remaining]:
         metadata.set_exception(error)
     pool = ThreadPoolExecutor(1, "checkpoint")
     key = f"jaxlab/checkpoint/{next(_serial)}-{request.name}"
+    save_reports.report(started=1)
     future = pool.submit(_save, request, metadata, key)
     pool.shutdown(wait=False)
     _unreported[future] = str(request.root / request.name)
@@ -119,10 +123,10 @@ _CAN_FINISH_AT_EXIT = _register_exit_hook()
 def _save(request: SaveRequest, metadata: Metadata, key: str) -> Remaining:
     try:
         if process := jax.process_index():
-            token = _unpack(coordination.receive(f"{key}/started"))
+            token = _unpack(_receive(f"{key}/started"))
             receipt = _attempt(lambda: _follow(request, metadata, token))
             coordination.publish(f"{key}/{process}", receipt)
-            return _unpack(coordination.receive(f"{key}/committed"))
+            return _unpack(_receive(f"{key}/committed"))
         peers = _Peers(key)
         outcome = _attempt(lambda: _lead(request, metadata, peers))
         peers.announce(outcome)
@@ -130,6 +134,12 @@ def _save(request: SaveRequest, metadata: Metadata, key: str) -> Remaining:
     finally:
         for blocks in request.shards.values():
             blocks.clear()
+        save_reports.report(ended=1)
+
+
+def _receive(key: str, delete: bool = False) -> str:
+    with save_reports.wait_for_peers():
+        return coordination.receive(key, delete=delete)
 
 
 class _Peers:
@@ -145,13 +155,11 @@ class _Peers:
         if self._others:
             coordination.publish(f"{self._key}/{next(self._stages)}", outcome)
 
-    def run_together(self, token: str, write: Callable[[], Files]) -> list[Files]:
-        """Lets all processes write, waits for all, and returns the files of each."""
+    def run_together(self, token: str, write: Callable[[], Receipt]) -> list[Receipt]:
+        """Lets all processes write, waits for all, and returns each one's receipt."""
         self.announce(_attempt(lambda: token))
         own = _attempt(write)
-        rest = [
-            coordination.receive(f"{self._key}/{i}", delete=True) for i in self._others
-        ]
+        rest = [_receive(f"{self._key}/{i}", delete=True) for i in self._others]
         return [_unpack(receipt) for receipt in (own, *rest)]
 
 
@@ -174,19 +182,27 @@ def _unpack(message: str) -> Any:
     return outcome["value"]
 
 
-def _write_shards(request: SaveRequest, token: str) -> Files:
-    """Writes this process's database of each item, and returns their files."""
+def _write_shards(request: SaveRequest, token: str) -> Receipt:
+    """Writes this process's database of each item."""
     folder = layout.staging_folder(request.root, request.name, token)
     upload = not layout.is_local(folder)
     files = {}
+    nonfinite = []
     for item, blocks in request.shards.items():
         if not blocks:
             continue
         name = posixpath.join(item, f"ocdbt.process_{jax.process_index()}")
         chunks.write_blocks(blocks, folder / name, upload)
+        nonfinite += [f"{item}/{x.leaf}" for x in blocks if not _is_finite(x.values)]
         blocks.clear()  # frees the host's copy of the state
         files |= manifest.describe_database(folder, name)
-    return files
+    return files, nonfinite
+
+
+def _is_finite(values: np.ndarray) -> bool:
+    if not jax.dtypes.issubdtype(values.dtype, np.inexact):
+        return True
+    return bool(np.isfinite(values).all())
 
 
 def _read_index(folder: AnyPath, process: int, files: Files) -> dict[str, bytes]:
@@ -201,7 +217,7 @@ def _read_index(folder: AnyPath, process: int, files: Files) -> dict[str, bytes]
         ) from None
 
 
-def _follow(request: SaveRequest, metadata: Metadata, token: str) -> Files:
+def _follow(request: SaveRequest, metadata: Metadata, token: str) -> Receipt:
     metadata.result()  # raises orbax's error
     return _write_shards(request, token)
 
@@ -211,7 +227,9 @@ def _stage(request: SaveRequest, metadata: Metadata, peers: _Peers, token: str) 
     folder = layout.staging_folder(request.root, request.name, token)
     contents = metadata.result()
     layout.claim(folder, token)
-    written = peers.run_together(token, lambda: _write_shards(request, token))
+    receipts = peers.run_together(token, lambda: _write_shards(request, token))
+    written = [files for files, _ in receipts]
+    nonfinite = {leaf for _, leaves in receipts for leaf in leaves}
     indexes = layout.map_threads(lambda x: _read_index(folder, *x), enumerate(written))
     contents = contents | chunks.merge_indexes(indexes, request.shards)
     files = {name: entry for part in written for name, entry in part.items()}
@@ -225,7 +243,7 @@ def _stage(request: SaveRequest, metadata: Metadata, peers: _Peers, token: str) 
     files.pop(layout.ORBAX_METRICS, None)
     if request.before_commit is not None:
         request.before_commit()
-    manifest.write_manifest(folder, files)
+    manifest.write_manifest(folder, files, len(nonfinite))
     layout.map_threads(store, markers)
 
 
@@ -243,4 +261,5 @@ def _lead(request: SaveRequest, metadata: Metadata, peers: _Peers) -> Remaining:
         with contextlib.suppress(OSError, UserError):  # or else before the next save
             layout.discard(layout.staging_folder(root, name, token))
         raise
+    save_reports.report(committed=1)
     return request.remove_expired()

@@ -5,7 +5,7 @@
 | "who"     |                      | "hello"  | `Hello`                         |
 | "start"   | `Start`              |          |                                 |
 | "end"     | signal               |          |                                 |
-| "kill"    | generation, address  | "killed" | port                            |
+| "kill"    | generation, address  | "killed" | port, is_busy                   |
 | "tell"    | `DiagnosticsRequest` | "told"   | `stack_report.DiagnosticsReply` |
 | "request" | `actions.Profile`    | "looked" | `ProfileReply`                  |
 | "probe"   | `ProbeRequest`       | "probed" | `ProbeReply`                    |
@@ -28,6 +28,7 @@ from typing import NotRequired, TypedDict
 
 from jaxlab.health.types import RankSample
 from jaxlab.system.host_devices import SlotDevices
+from jaxlab.system.save_reports import Saves
 
 
 class Hello(TypedDict):
@@ -173,7 +174,9 @@ class ProcessStatus(TypedDict):
     asked: bool
     """Whether it has left on such a request."""
     written: NotRequired[int]
-    """The bytes that it has written to files."""
+    """The bytes that it has written to files, or uploaded."""
+    saves: NotRequired[Saves]
+    """The report of jaxlab's checkpoint writer, if the program uses it."""
     is_unjoined: NotRequired[bool]
     """Whether it has imported JAX, but never called `jax.distributed.initialize`."""
     unread: NotRequired[bool]
@@ -211,5 +214,7 @@ class Report(TypedDict):
     workers: list[WorkerReport]
     leaving: bool
     """Whether the host has been asked to stop."""
+    is_busy: NotRequired[bool]
+    """Whether a killed worker has yet to exit, and so may still hold its devices."""
     facts: list[dict[str, object]]
     """The fields of each new `HardwareEvent`."""

@@ -22,9 +22,8 @@ from jaxlab.health.types import (
     align,
 )
 from jaxlab.system.host_devices import SlotDevices
+from jaxlab.system.save_reports import STATUS_FILE_ENV as STATUS_FILE_ENV
 
-STATUS_FILE_ENV = "JAXLAB_HEALTH_BOARD"
-"""Environment variable that holds the path of a worker's status file."""
 MTBF_ENV = "JAXLAB_HEALTH_MTBF"
 """Environment variable that holds the estimated seconds between the job's faults."""
 RESTART_ENV = "JAXLAB_HEALTH_RESTART"
@@ -160,6 +159,11 @@ def is_computing(state: WorkerState) -> bool:
 def is_saving(state: LoopStatus) -> bool:
     """Returns whether a rank has declared a checkpoint, or is past its loop."""
     return state.get("phase") in (Phase.CHECKPOINT, Phase.DONE)
+
+
+def has_moving_save(state: ProcessStatus) -> bool:
+    """Returns whether jaxlab's writer reports a save that makes progress."""
+    return "saves" in state and state["saves"]["is_moving"]
 
 
 def has_left(state: WorkerState) -> bool:

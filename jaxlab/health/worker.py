@@ -265,7 +265,7 @@ def monitor(
     logdir: str | os.PathLike | BucketPath | None = None,
     *,
     profile: Literal["slowdown", "start", "never"] = "slowdown",
-    first_step: int = 0,
+    first_step: int | None = None,
 ) -> Iterator[Monitor]:
     """Yields a `Monitor` that times a training loop and warns of lost time.
 
@@ -282,7 +282,8 @@ def monitor(
             clocks cannot: after a "slowdown" on the devices, also at the "start", or
             "never". The program's own profiles take precedence.
         first_step: the number of the first step, such as the one at which the loop has
-            resumed. `Monitor.step` overrides it.
+            resumed. `Monitor.step` overrides it. None: every start counts from 0, so
+            the numbers do not show a supervisor how far the job is.
 
     Raises:
         UserError: `profile` is invalid, or the supervisor's status file cannot be
@@ -312,7 +313,8 @@ def monitor(
     error = None
     try:
         with _open_monitor(has_reporter=True) as health:
-            health._timeline.set_first_step(operator.index(first_step))
+            if first_step is not None:
+                health._timeline.set_first_step(operator.index(first_step))
             health._report_numbering()
             health.findings = findings = list[Finding]()
             reporter = Reporter(health._timeline, folder, profile, findings)
@@ -332,7 +334,7 @@ def start_monitor(
     logdir: str | os.PathLike | BucketPath | None = None,
     *,
     profile: Literal["slowdown", "start", "never"] = "slowdown",
-    first_step: int = 0,
+    first_step: int | None = None,
 ) -> Monitor:
     """Returns a `Monitor` that runs until the program exits, with no `with` block.
 

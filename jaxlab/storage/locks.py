@@ -172,7 +172,7 @@ class _Lease:
         if alive:
             raise UserError(
                 f"another process ({holder}) trains in {self.path.parent}; wait for it "
-                "or choose another --out"
+                "or choose another folder"
             )
         logger.info(
             f"{self.path} is held by {holder}; it expires in {record['seconds']:g} s "

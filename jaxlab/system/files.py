@@ -191,8 +191,7 @@ def locked_folder(folder: str | Path) -> Iterator[Path]:
             lock.seek(0)
             raise UserError(
                 f"another process ({lock.read().strip() or 'unknown'}) "
-                f"trains in {folder}; wait for it or choose another "
-                "--out"
+                f"trains in {folder}; wait for it or choose another folder"
             ) from None
         lock.seek(0)
         lock.truncate()

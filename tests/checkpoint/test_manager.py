@@ -131,7 +131,8 @@ def test_step_is_saved_only_once(tmp_path):
     with open_checkpoints(tmp_path) as manager:
         assert save(manager, 5, make_state(5), MODEL)
         assert not save(manager, 5, make_state(6), MODEL, force=True)
-        assert not save(manager, 4, make_state(4), MODEL)
+        with pytest.raises(UserError, match="cannot save step 4, as .* is at step 5"):
+            save(manager, 4, make_state(4), MODEL)
         assert save(manager, 4, make_state(4), MODEL, force=True)
         _, step = restore(manager, abstract(make_state()), description=MODEL)
     assert step == 4
@@ -300,8 +301,8 @@ def test_full_disk_is_reported_and_later_saves_work(small_disk, caplog):
         assert list_steps(manager) == [1]
         assert save(manager, 3, large, MODEL)
         with pytest.raises(UserError, match="checkpoint 3 was not written"):
-            save(manager, 4, make_state(4), MODEL)  # reports the previous save
-        assert save(manager, 4, make_state(4), MODEL)
+            save(manager, 4, make_state(4), MODEL)  # starts, and reports the previous
+        assert list_steps(manager) == [1, 4]
     assert sorted(p.name for p in folder.iterdir()) == ["1", "4"]
     assert not caplog.records  # no traceback from orbax
     flip_bit(largest_file(folder / "4"))

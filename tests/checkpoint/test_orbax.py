@@ -54,7 +54,8 @@ def test_loop_continues_and_leaves_the_checkpoints_of_orbax(folder, write, optio
     after = read_tree(folder)
     assert files.items() <= after.items()
     stem = min(x for x in files if "10/" in x).partition("10/")[0]
-    assert {x.split("/")[0] for x in after.keys() - files} == {f"{stem}15", f"{stem}16"}
+    added = {x.split("/")[0] for x in after.keys() - files}
+    assert added == {f"{stem}15", f"{stem}16", "lock"}
 
 
 @pytest.mark.slow

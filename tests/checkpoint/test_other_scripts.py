@@ -3,6 +3,7 @@
 The twin of each folder is one to which the same library saved the later steps too.
 """
 
+import os
 import random
 import shutil
 import warnings
@@ -57,7 +58,7 @@ def continue_loop(folder, make, start, steps, custom_metadata=None):
 
 
 def list_names(folder):
-    return {x.split("/")[0] for x in read_tree(folder)} - {"metadata"}
+    return {x.split("/")[0] for x in read_tree(folder)} - {"metadata", "lock"}
 
 
 def save_with_flax(folder, state, step, use_orbax=True, **options):
@@ -331,7 +332,7 @@ def test_no_item_or_metadata_of_an_earlier_step_is_repeated(tmp_path):
         save(2, state)
     with pytest.raises(UserError, match="custom_metadata must be a dict of JSON"):
         save(2, state, custom_metadata={"epoch": jnp.ones(1)})
-    assert read_tree(tmp_path) == files
+    assert read_tree(tmp_path) == files | {"lock": f"pid {os.getpid()}".encode()}
     save(2, state, custom_metadata={"epoch": 2})
     save(3, state, custom_metadata={})
     save(4, state)

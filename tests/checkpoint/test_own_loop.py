@@ -1,5 +1,6 @@
 """Tests `resume`, and saves that a program leaves pending."""
 
+import gc
 import subprocess
 import sys
 
@@ -11,8 +12,9 @@ import pytest
 from flax import nnx
 from flax.training.train_state import TrainState
 
-from jaxlab import checkpoint
+from jaxlab import checkpoint, storage
 from jaxlab.checkpoint import arrays as stored_arrays
+from jaxlab.checkpoint import layout
 from jaxlab.errors import ConfigError, UserError
 from tests.checkpoint.support.leaves import assert_same
 from tests.support import ROOT
@@ -95,6 +97,59 @@ def test_saves_are_due_after_each_multiple_and_never_go_back(tmp_path):
     save.wait()
     with pytest.raises(UserError, match="state.0 is <object"):
         checkpoint.resume(tmp_path / "new", [object()])
+
+
+def test_failed_save_is_raised_by_the_next_call_and_costs_no_other(
+    tmp_path, monkeypatch
+):
+    commit = layout.commit
+
+    def commit_unless_full(root, name, token):
+        if name in ("10", "20"):
+            raise OSError("No space left on device")
+        commit(root, name, token)
+
+    monkeypatch.setattr(layout, "commit", commit_unless_full)
+    _, _, save = checkpoint.resume(tmp_path, [0], every=10)
+    for failed, step in (10, 11), (20, 30):
+        assert save(failed, [failed])
+        save.checkpoints.pending[0].exception()  # waits
+        with pytest.raises(UserError, match=f"checkpoint {failed} was not written"):
+            save(step, [step])
+    assert not save(31, [31])
+    save.wait()
+    assert checkpoint.resume(tmp_path, [0])[:2] == ([30], 30)
+
+
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
+def test_diverged_states_do_not_expire_the_last_finite_one(tmp_path, dtype):
+    def make_state(step):
+        value = jnp.nan if 3 <= step <= 6 else step
+        return {"w": jnp.full(3, value, dtype), "mask": jnp.array([0, -jnp.inf])}
+
+    _, _, save = checkpoint.resume(tmp_path, make_state(0))
+    for steps, kept in (range(1, 7), [2, 5, 6]), ([7], [6, 7]):
+        for step in steps:
+            save(step, make_state(step))
+        save.wait()
+        assert checkpoint.list_steps(save.checkpoints) == kept
+
+
+def test_folder_is_locked_from_the_first_save_until_no_saver_is_left(tmp_path):
+    savers = [checkpoint.resume(tmp_path, [0]).save for _ in range(2)]
+    with storage.locked_folder(tmp_path):  # as another job holds it
+        with pytest.raises(UserError, match="another process .* trains in"):
+            savers[0](1, [1])
+    for step in 1, 2:
+        savers[step - 1](step, [step])
+        savers[step - 1].wait()
+    while savers:
+        with pytest.raises(UserError, match="another"), storage.locked_folder(tmp_path):
+            pass
+        savers.pop()
+        gc.collect()
+    with storage.locked_folder(tmp_path):
+        assert not checkpoint.resume(tmp_path, [0]).save.checkpoints.ignored
 
 
 def test_every_nth_step_is_kept_as_by_orbax(tmp_path):

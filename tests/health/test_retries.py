@@ -91,10 +91,11 @@ def test_only_short_blind_attempts_back_off(attempt, waits):
     ("first_step", "numbers", "last", "has_saved"),
     [
         (80, [None] * 3, 82, False),
-        (0, [None] * 3, 2, True),
-        (0, [None], 0, False),
-        (0, [0, 1, 2], 2, False),
-        (0, [0, 1, 0], 0, True),
+        (0, [None] * 3, 2, False),
+        (None, [None] * 3, 2, True),
+        (None, [None], 0, False),
+        (None, [0, 1, 2], 2, False),
+        (None, [0, 1, 0], 0, True),
     ],
 )
 def test_checkpoint_counts_where_step_numbers_hide_progress(
@@ -113,4 +114,4 @@ def test_checkpoint_counts_where_step_numbers_hide_progress(
     assert status_file.read_status_file(path).step == last
     pauses = pause_file.read_pauses(path)
     assert pauses["has_saved"] == has_saved
-    assert pauses["counts_from_zero"] == (not first_step and None in numbers)
+    assert pauses["counts_from_zero"] == (first_step is None and None in numbers)

@@ -86,7 +86,7 @@ class Timeline(StepTimer):
         self.training_thread = threading.get_ident()
         self.hook_state = find_hook_state()
         self.uses_jax = False
-        self.first_step = 0
+        self.first_step: int | None = None
         """The number of the first step, if the loop gives none."""
         self.background_tasks = 0
         self.background_at = -math.inf
@@ -129,7 +129,7 @@ class Timeline(StepTimer):
     @property
     def has_step_numbers(self) -> bool:
         """Whether the loop gives its step numbers, or at least the first."""
-        return self._numbered or self.first_step != 0
+        return self._numbered or self.first_step is not None
 
     @property
     def has_hidden_progress(self) -> bool:
@@ -337,7 +337,7 @@ class Timeline(StepTimer):
         self._close_step(now)
         epoch, previous = (last.epoch, last.number) if last else (0, -1)
         if number is None or abs(number) >= 2**62:
-            number = previous + 1 if last else self.first_step
+            number = previous + 1 if last else self.first_step or 0
         self.training_thread = threading.get_ident()
         self._step = Step(epoch + (number <= previous), number, now)
 

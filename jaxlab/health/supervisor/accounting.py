@@ -154,6 +154,7 @@ def describe_attempt(
     # attempt can be killed between two rare lines of output, though.
     if ranks.printed.has_moved or (printed and is_program_error):
         has_saved = False
+    has_saved |= any(x["saves"]["committed"] for x in states if "saves" in x)
     # An error repeats itself if its step does, or if the next start will be alike.
     is_repeatable = is_program_error and (has_monitor or not written)
     return attempt._replace(

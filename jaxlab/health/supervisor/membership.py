@@ -68,6 +68,7 @@ class Roster:
         self.absent: frozenset[str] = frozenset()
         """Hosts that have stopped reporting, or were asked to stop."""
         self._lost_hosts: frozenset[str] = frozenset()
+        self._busy: dict[str, bool] = {}  # as each host has last reported
         self._leaving: dict[str, float] = {}
         self._relaunched: set[str] = set()
         self._generation = -1
@@ -87,6 +88,7 @@ class Roster:
             self._clock(),
             self.ranks,
             absent=self.absent,
+            busy=frozenset(host for host, is_busy in self._busy.items() if is_busy),
             unreported=unreported,
             stopping=self.stopping_ranks(),
             samples=self.samples,
@@ -144,6 +146,8 @@ class Roster:
             self._channel.send("who", {}, message.sender)
             return
         self.agents[host].last_seen = now
+        if message.kind in ("report", "killed"):
+            self._busy[host] = bool(body.get("is_busy"))
         if message.kind == "report":
             if body.get("leaving"):
                 self._leaving.setdefault(host, now)

@@ -79,14 +79,34 @@ class Ranks(NamedTuple):
         }
 
     def is_saving(self, now: float) -> bool:
-        """Returns whether a stopping job saves, and still has all its ranks."""
+        """Returns whether a stopping job saves, and can complete that."""
+        running = self.select_running(now).values()
+        is_declared = any(map(protocol.is_saving, running)) and self.is_whole(now)
+        return is_declared or any(map(protocol.has_moving_save, running))
+
+    def is_whole(self, now: float) -> bool:
+        """Returns whether no rank has been killed or lost."""
         states = self.states.values()
         is_killed = any(state["code"] == -SIGKILL for state in states)
         is_lost = any(
             not x["exited"] and x["told"] < now - HOST_TIMEOUT_S for x in states
         )
-        is_saving = any(map(protocol.is_saving, self.select_running(now).values()))
-        return is_saving and not (is_killed or is_lost)
+        return not (is_killed or is_lost)
+
+    def count_saves(self) -> int:
+        """Returns the most saves that jaxlab's writer has started on any rank."""
+        reports = (x["saves"] for x in self.states.values() if "saves" in x)
+        return max((report["started"] for report in reports), default=0)
+
+    def list_writers(self, now: float, last_save: int) -> list[int]:
+        """Returns the ranks with a moving save, up to the number `last_save`."""
+        return [
+            rank
+            for rank, x in self.select_running(now).items()
+            if "saves" in x
+            and x["saves"]["is_moving"]
+            and x["saves"]["ended"] < last_save
+        ]
 
 
 def start_generation(ranks: Ranks, size: int, now: float) -> Ranks:
@@ -143,6 +163,8 @@ class Observation(NamedTuple):
     """The usable slots of all hosts whose agent has connected."""
     absent: frozenset[str] = frozenset()
     """Hosts that have stopped reporting, or were asked to stop."""
+    busy: frozenset[str] = frozenset()
+    """Hosts on which a killed rank has yet to exit."""
     unreported: tuple[int, ...] = ()
     """Unfinished ranks without a report for `HOST_TIMEOUT_S`."""
     stopping: tuple[int, ...] = ()

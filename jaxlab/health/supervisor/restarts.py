@@ -4,14 +4,15 @@ A signal to the supervisor terminates the job, and is passed on to the workers. 
 a host (drained or preempted) or a single worker is asked to stop, all workers receive
 SIGTERM, and the job restarts afterwards. They get a grace period to checkpoint, and are
 then killed. The ranks that survive a crash get the same period for their exception
-handlers. A declared checkpoint extends it by up to `CHECKPOINT_GRACE_S`.
+handlers. A declared checkpoint extends it by up to `CHECKPOINT_GRACE_S`, and a save of
+jaxlab's writer for as long as it is moving; see `system.save_reports`.
 """
 
 import math
 from collections.abc import Mapping
 
 from jaxlab.health import retries, steer
-from jaxlab.health.protocol import CHECKPOINT_GRACE_S, WorkerState
+from jaxlab.health.protocol import CHECKPOINT_GRACE_S, WorkerState, is_saving
 from jaxlab.health.steer import Action, Job
 from jaxlab.health.supervisor import accounting
 from jaxlab.health.supervisor.actions import DrainOutput, Kill, Launch, Signal
@@ -38,6 +39,8 @@ QUIET_WAIT_S = 3.0
 """Seconds for which a restart waits for a save before it logs that."""
 MAX_CHECK_INTERVAL_S = 2.0
 """Maximum seconds between two readings of the stacks of ranks that may be saving."""
+MAX_EXIT_S = 600.0
+"""Seconds for which a restart waits for a killed rank, if no spare can replace it."""
 LAST_OUTPUT_S = 1.0
 """Seconds for which the rest of a generation's output is displayed."""
 FINAL_OUTPUT_S = 60.0
@@ -67,28 +70,52 @@ def wait_for_exits(state: State, stop: Stopping, context: Context) -> State:
     if context.observation.signal and not stop.is_final:
         return begin_stop(state, context.observation.signal, context)
     if not context.ranks.all_exited():
-        step = context.ranks.slowest_step()
-        has_trained_on = stop.is_extended and step != stop.extended_at_step
-        is_saving = context.ranks.is_saving(now) and not has_trained_on
-        if now < stop.deadline and (is_saving or not stop.is_extended):
+        if now < stop.deadline and not stop.is_extended:
             return state
-        if is_saving and not stop.is_extended:
-            text = "the job is still saving, and gets up to "
-            text += f"{CHECKPOINT_GRACE_S:g} s more"
-            if stop.is_final:
-                text += "; a second signal kills it"
-            context.record("waiting", text)
-            deadline = stop.deadline + CHECKPOINT_GRACE_S
-            stop = stop._replace(
-                deadline=deadline, is_extended=True, extended_at_step=step
-            )
-            return state._replace(stage=stop)
+        if (extended := _extend_for_saves(stop, context)) is not None:
+            return state._replace(stage=extended)
     context.add(DrainOutput(LAST_OUTPUT_S), Kill())
     if stop.is_final:
         return finish(state, STOPPED, context)
     deadline = max(now, stop.since + context.settings.grace)
     deadline += compute_host_timeout(state, context)
     return state._replace(stage=WaitingForHosts(stop, deadline))
+
+
+def _extend_for_saves(stop: Stopping, context: Context) -> Stopping | None:
+    """Returns a stop that is past its grace period, or None unless a rank saves."""
+    now = context.now
+    ranks = context.ranks
+    is_first = not stop.is_extended
+    if is_first:
+        stop = stop._replace(
+            deadline=stop.deadline + CHECKPOINT_GRACE_S,
+            is_extended=True,
+            extended_at_step=ranks.slowest_step(),
+            last_save=_find_last_save(context),
+        )
+    if not ranks.list_writers(now, stop.last_save):
+        has_trained_on = ranks.slowest_step() != stop.extended_at_step
+        if has_trained_on or now >= stop.deadline or not ranks.is_whole(now):
+            return None
+        running = ranks.select_running(now).values()
+        is_known = now - stop.in_orbax_at < MAX_CHECK_INTERVAL_S
+        if not (is_known or any(map(is_saving, running))):
+            if not any(map(activity.is_in_orbax, context.read_stacks().values())):
+                return None
+            stop = stop._replace(in_orbax_at=now)
+    if is_first:
+        text = f"the job is still saving, and gets up to {CHECKPOINT_GRACE_S:g} s more"
+        context.record("waiting", text + "; a second signal kills it" * stop.is_final)
+    return stop
+
+
+def _find_last_save(context: Context) -> int:
+    """Returns the number of the next save, which may be waiting for the pending one.
+
+    A program that trains on could keep saving forever, so no later one is awaited.
+    """
+    return context.ranks.count_saves() + 1
 
 
 def compute_host_timeout(state: State, context: Context) -> float:
@@ -159,7 +186,8 @@ def end_generation(state: State, then: Restart | Ending, context: Context) -> St
         grace_until = since + context.settings.grace
     else:
         grace_until = -math.inf  # in a hang, no exception handler runs
-    stage = Saving(then, now, now + CHECKPOINT_GRACE_S, grace_until, worked_at=now)
+    deadline = now + CHECKPOINT_GRACE_S
+    stage = Saving(then, now, deadline, grace_until, now, _find_last_save(context))
     return state._replace(stage=stage)
 
 
@@ -167,13 +195,15 @@ def wait_for_saves(state: State, stage: Saving, context: Context) -> State:
     """Kills the workers once they have had their time, or only wait for a lost rank."""
     now = context.now
     waited = now - stage.since
-    savers = _list_savers(state, stage, context)
-    is_saving = bool(savers)
+    writers = context.ranks.list_writers(now, stage.last_save)
+    savers = {} if writers else _list_savers(state, stage, context)
+    is_working = bool(savers)
     if savers and now - stage.checked_at >= min(waited / 4, MAX_CHECK_INTERVAL_S):
-        stage, is_saving = _check_savers(stage, savers, context)
-    if is_saving:
+        stage, is_working = _check_savers(stage, savers, context)
+    if writers or is_working:
         if waited >= QUIET_WAIT_S and not stage.is_logged:
-            context.record("waiting", f"rank {format_list([*savers])} may be saving")
+            ranks = format_list([*writers, *savers])
+            context.record("waiting", f"rank {ranks} may be saving")
             stage = stage._replace(is_logged=True)
         return state._replace(stage=stage)
     if isinstance(stage.then, Ending):
@@ -228,13 +258,16 @@ def _begin_backoff(state: State, restart: Restart, context: Context) -> State:
 
 
 def back_off(state: State, stage: BackingOff, context: Context) -> State:
-    """Launches the next generation at the deadline."""
+    """Launches the next generation at the deadline, once its devices are free."""
     now = context.now
     if context.observation.signal:
         return finish(state, STOPPED, context)
     if now < stage.deadline:
         return state
     restart = stage.restart
+    busy = context.observation.busy - state.job.absent
+    if hosts := sorted(busy & {slot.host for slot in restart.action.members}):
+        return _wait_for_devices(state, stage, hosts, context)
     downtime = Downtime(detection=restart.detection, isolation=now - restart.since)
     state = state._replace(account=state.account._replace(open_restart=downtime))
     job = steer.apply_restart(state.job, restart.action, now, state.account.step)
@@ -242,6 +275,31 @@ def back_off(state: State, stage: BackingOff, context: Context) -> State:
         job = job._replace(restarts=state.job.restarts)
     context.add(Launch(job, restart.action.reason))
     return start_generation(state, job, now)
+
+
+def _wait_for_devices(
+    state: State, stage: BackingOff, hosts: list[str], context: Context
+) -> State:
+    """Waits for the killed ranks on `hosts` to exit, or lets spares replace them."""
+    waited = context.now - stage.deadline
+    if waited < QUIET_WAIT_S:
+        return state
+    action = stage.restart.action
+    job = state.job._replace(absent=state.job.absent | context.observation.busy)
+    evicted = tuple(job.members.index(slot) for slot in action.evict)
+    members = steer.next_members(job, evicted, context.settings.steer)
+    is_overdue = waited > MAX_EXIT_S
+    enough = max(context.settings.steer.least, 1) if is_overdue else len(action.members)
+    text = f"a killed rank on {format_list(hosts)} has not exited"
+    if len(members) >= enough:
+        context.record("spare", f"{text}, so the job starts without that host")
+        restart = stage.restart._replace(action=action._replace(members=members))
+        return state._replace(stage=stage._replace(restart=restart))
+    if is_overdue:
+        return finish(state, give_up(f"{text} in {MAX_EXIT_S:g} s"), context)
+    if not stage.is_logged:
+        context.record("waiting", f"{text}, and may still hold its devices")
+    return state._replace(stage=stage._replace(is_logged=True))
 
 
 def finish(state: State, ending: Ending, context: Context) -> State:

@@ -23,6 +23,10 @@ from jaxlab.health.types import Diagnosis, JobStatus, Phase, format_list
 
 JOIN_S = 60.0
 """Seconds after their launch by which ranks that use JAX should have joined the job."""
+UNJOINED = (
+    "no rank has called jax.distributed.initialize() to join the others, "
+    "so each trains alone and takes itself for process 0"
+)
 DONE = Ending("done", "all processes are done", 0)
 
 
@@ -35,8 +39,17 @@ def watch_job(state: State, context: Context) -> State:
     if observation.stopping and not watch_only:
         reason = f"rank {format_list(observation.stopping)} was asked to stop"
         return restarts.begin_stop(state, reason, context)
-    state = _warn_of_unjoined_ranks(state, context)
     codes = context.ranks.exit_codes()
+    if _has_unjoined_ranks(context):
+        has_stepped = state.account.first_step_at is not None
+        if has_stepped and not watch_only:
+            return restarts.end_generation(state, restarts.give_up(UNJOINED), context)
+        is_overdue = context.now - context.ranks.launched_at >= JOIN_S
+        # Ranks that exit may have found nothing to do, and late ones may yet join.
+        is_suspect = has_stepped or is_overdue or 0 in codes
+        if is_suspect and not state.has_warned_of_joining:
+            context.record("warning", UNJOINED)
+            state = state._replace(has_warned_of_joining=True)
     if all(code == 0 for code in codes):
         return restarts.end_generation(state, DONE, context)
 
@@ -72,21 +85,11 @@ def watch_job(state: State, context: Context) -> State:
         return state._replace(account=account, has_warned_of_error=True)
 
 
-def _warn_of_unjoined_ranks(state: State, context: Context) -> State:
-    """Warns, once, if several ranks use JAX without being connected by it."""
+def _has_unjoined_ranks(context: Context) -> bool:
+    """Returns whether several ranks all use JAX, and it connects none of them."""
     states = context.ranks.states.values()
-    if state.has_warned_of_joining or len(states) < 2:
-        return state
-    is_overdue = context.now - context.ranks.launched_at >= JOIN_S
-    has_run = state.account.first_step_at is not None or 0 in context.ranks.exit_codes()
-    if not (is_overdue or has_run) or not all(x.get("is_unjoined") for x in states):
-        return state
-    text = (
-        "no rank has called jax.distributed.initialize() to join the others, "
-        "so each trains alone and takes itself for process 0"
-    )
-    context.record("warning", text)
-    return state._replace(has_warned_of_joining=True)
+    are_all_known = len(states) == context.ranks.size > 1
+    return are_all_known and all(x.get("is_unjoined") for x in states)
 
 
 def _handle_lost_hosts(state: State, context: Context) -> State:

@@ -64,6 +64,10 @@ class Stopping(NamedTuple):
     """Whether a save has kept the workers alive past the grace period."""
     extended_at_step: int | None = None
     """The job's step at that time; a later one shows that this save is over."""
+    last_save: int = 0
+    """The number of the last save of jaxlab's writer that the stop waits for."""
+    in_orbax_at: float = -math.inf
+    """The last time at which a rank's stack showed a save of orbax."""
 
 
 class WaitingForHosts(NamedTuple):
@@ -84,6 +88,8 @@ class Saving(NamedTuple):
     """The end of the wait for any other rank."""
     worked_at: float
     """The last time at which a rank did more than wait."""
+    last_save: int
+    """The number of the last save of jaxlab's writer to wait for."""
     is_logged: bool = False
     checked_at: float = -math.inf
     """The last time at which the ranks' stacks were read."""
@@ -94,6 +100,8 @@ class BackingOff(NamedTuple):
 
     restart: Restart
     deadline: float
+    is_logged: bool = False
+    """Whether the wait for a killed rank's exit has been logged."""
 
 
 class Investigating(NamedTuple):

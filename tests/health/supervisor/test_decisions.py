@@ -180,6 +180,48 @@ def test_job_that_saves_in_every_step_does_not_delay_a_stop():
     assert job.events == ["stop", "waiting", "stopped"]
 
 
+def report_saves(started, ended):
+    saves = dict(
+        started=started, ended=ended, committed=ended, is_moving=started > ended
+    )
+    return RUNNING | {"saves": saves}
+
+
+@pytest.mark.parametrize("peer", [RUNNING, KILLED], ids=["signal", "crash"])
+def test_the_writers_pending_save_and_the_next_may_take_any_time(peer):
+    job = Supervised(SLOTS[:2], steer=SteerConfig(evict_after=0.0))
+    news = {"signal": "SIGTERM"} if peer is RUNNING else {}
+    for now, started in (1.0, 5), (30.0, 5), (2000.0, 5), (4000.0, 6):
+        job.see(now, report_saves(started, started - 1), peer, **news)
+    assert not job.select(actions.Kill)
+    job.see(4001.0, report_saves(7, 6), peer, **news)  # it has trained on
+    assert job.select(actions.Kill)
+
+
+@pytest.mark.parametrize(
+    ("spares", "exits_at", "launched_at", "hosts"),
+    [(0, 60, 60, "ab"), (1, 2, 2, "ab"), (1, 60, 5, "bc"), (0, 999, 602, "b")],
+)
+def test_a_slot_is_reused_only_after_its_rank_has_exited(
+    spares, exits_at, launched_at, hosts
+):
+    job = Supervised(SLOTS[:2], SLOTS[2 : 2 + spares], steer=SteerConfig(sizes=(1, 2)))
+    for now in 1, 2, 5, 60, 602:
+        busy = frozenset("a" if now < exits_at else "")
+        if job.see(float(now), IN_STEP, KILLED, busy=busy).select(actions.Launch):
+            break
+    assert (now, "".join(x.host for x in job.state.job.members)) == (launched_at, hosts)
+    assert len(job.state.job.retries.failures) == 1 and not job.state.job.evicted
+
+
+def test_ranks_that_exit_without_having_joined_get_one_warning():
+    job = Supervised(SLOTS[:2])
+    alone = RUNNING | {"is_unjoined": True}
+    assert job.see(70.0, alone, alone).events == ["warning"]  # they may yet join
+    job.see(71.0, *[alone | {"code": 0}] * 2)
+    assert job.events == ["warning", "done"] and job.state.stage == Finished(0)
+
+
 @pytest.mark.parametrize(("save_age", "unsaved"), [(1.0, 0.0), (50.0, 70.0)])
 def test_unsaved_work_counts_once_a_handler_has_not_saved(save_age, unsaved):
     """The job exits 2 s after a stop request, so an older save is not its handler's."""

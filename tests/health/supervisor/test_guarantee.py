@@ -176,6 +176,11 @@ def test_outage_of_a_save_that_has_shown_to_be_slow_costs_no_restart():
     assert job.select("diagnosis") and not job.select("restart")
 
 
+def test_rank_that_prints_between_two_steps_does_not_hang():
+    job = run(Stage("undeclared", phased.REQUESTS, 600.0, 1), waits_in_step=True)
+    assert not job.select("restart")
+
+
 @pytest.mark.parametrize("name", ["undeclared", "evaluation"])
 def test_bursts_of_a_background_thread_do_not_hide_a_hang(name):
     class WithSystemMonitor(PhasedCluster):

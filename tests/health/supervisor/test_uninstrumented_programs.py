@@ -1,7 +1,6 @@
 """Tests `jaxlab supervise` on programs that do not import jaxlab."""
 
 import contextlib
-import json
 import os
 import signal
 import socket
@@ -94,26 +93,37 @@ def test_sigterm_to_the_supervisor_lets_workers_save(supervised, tmp_path, prefi
 
 
 @pytest.mark.slow
-def test_ctrl_c_reaches_ranks_that_are_warned_of_never_joining(supervised, tmp_path):
+def test_ranks_that_train_without_joining_end_the_job(supervised):
     program = (
-        "import os, pathlib, signal, time\n"
+        "import time\n"
         "from jaxlab.health import start_monitor\n"
         "train_step = start_monitor().wrap(time.sleep)\n"
+        "while True:\n"
+        "    train_step(0.05)\n"
+    )
+    log, process = supervised(program, "--local", "2")
+    assert process.wait(TIMEOUT_S) == 1
+    assert "no rank has called jax.distributed.initialize()" in log.read_text()
+
+
+@pytest.mark.slow
+def test_ctrl_c_reaches_the_ranks(supervised, tmp_path):
+    program = (
+        "import os, pathlib, time\n"
+        "rank = os.environ['JAX_PROCESS_ID']\n"
         "try:\n"
+        "    pathlib.Path('started-' + rank).touch()\n"
         "    while True:\n"
-        "        train_step(0.05)\n"
+        "        time.sleep(0.05)\n"
         "except KeyboardInterrupt:\n"
-        "    pathlib.Path('saved-' + os.environ['JAX_PROCESS_ID']).touch()\n"
+        "    pathlib.Path('saved-' + rank).touch()\n"
     )
     previous = signal.signal(signal.SIGINT, signal.default_int_handler)  # if ignored
     try:
-        log, process = supervised(program, "--local", "2")
+        _, process = supervised(program, "--local", "2")
     finally:
         signal.signal(signal.SIGINT, previous)
-    wait_until(lambda: "jax.distributed.initialize()" in log.read_text())
-    wait_until(
-        lambda: json.loads((tmp_path / "health/status.json").read_text())["step"]
-    )
+    wait_until(lambda: len([*tmp_path.glob("started-*")]) == 2)
     process.send_signal(signal.SIGINT)
     assert process.wait(TIMEOUT_S) == 130
     assert (tmp_path / "saved-0").exists() and (tmp_path / "saved-1").exists()

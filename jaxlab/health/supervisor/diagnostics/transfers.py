@@ -20,10 +20,11 @@ _INET_DIAG_INFO = 2
 _ESTABLISHED = 1 << 1
 _HEADER = struct.Struct("=IHH8x")  # nlmsghdr: length, type, flags
 _REQUEST = struct.Struct("=BBBxI48x")  # inet_diag_req_v2: family, protocol, ext, states
-_CONNECTION = struct.Struct("=68xI")  # inet_diag_msg: inode
+_CONNECTION = struct.Struct("=6x2s60xI")  # inet_diag_msg: remote port, inode
 _ATTRIBUTE = struct.Struct("=HH")  # rtattr: length, type
 _TCP_INFO = struct.Struct("=120xQQ")  # bytes_acked, bytes_received
 _TIMEOUT_S = 1.0
+_PORT_RANGE = Path("/proc/sys/net/ipv4/ip_local_port_range")
 
 
 class Transfers(NamedTuple):
@@ -67,15 +68,42 @@ def _list_sockets(pid: int) -> Iterator[int]:
 
 def read_connections() -> dict[int, int]:
     """Returns the bytes that each TCP connection of this host has carried, by inode."""
-    connections = {}
+    return {x.inode: x.sent + x.received for x in _list_connections()}
+
+
+def read_uploads(pids: Iterable[int]) -> dict[int, int]:
+    """Returns the bytes that processes have sent to servers, by connection.
+
+    A server, such as a bucket's, has a fixed port. The kernel assigns those of
+    collectives.
+    """
+    sockets = set()
+    for pid in pids:
+        with contextlib.suppress(OSError):  # it has just exited
+            sockets.update(_list_sockets(pid))
+    if not sockets:
+        return {}
+    first, last = map(int, _PORT_RANGE.read_text().split())
+    own = (x for x in _list_connections() if x.inode in sockets)
+    return {x.inode: x.sent for x in own if not first <= x.remote_port <= last}
+
+
+class _Connection(NamedTuple):
+    inode: int
+    remote_port: int
+    sent: int
+    received: int
+
+
+def _list_connections() -> Iterator[_Connection]:
     for family in socket.AF_INET, socket.AF_INET6:
         with contextlib.suppress(OSError, struct.error):  # as in some sandboxes
             for body in _query_kernel(family):
-                (inode,) = _CONNECTION.unpack_from(body)
+                port, inode = _CONNECTION.unpack_from(body)
                 for kind, value in _split_records(body[_CONNECTION.size :], _ATTRIBUTE):
                     if kind == _INET_DIAG_INFO:
-                        connections[inode] = sum(_TCP_INFO.unpack_from(value))
-    return connections
+                        counts = _TCP_INFO.unpack_from(value)
+                        yield _Connection(inode, int.from_bytes(port), *counts)
 
 
 def _query_kernel(family: int) -> Iterator[bytes]:

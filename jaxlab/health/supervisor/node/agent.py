@@ -44,6 +44,7 @@ from jaxlab.health.protocol import (
     STATUS_FILE_ENV,
     WARNED_FILE,
     encode_delays,
+    has_moving_save,
     is_saving,
 )
 from jaxlab.health.supervisor.clock import AwakeClock
@@ -52,9 +53,10 @@ from jaxlab.health.supervisor.diagnostics.collect import (
     is_traced,
 )
 from jaxlab.health.supervisor.diagnostics.process_stats import ThreadTimes
-from jaxlab.health.supervisor.diagnostics.transfers import read_io
+from jaxlab.health.supervisor.diagnostics.transfers import read_io, read_uploads
 from jaxlab.health.supervisor.diagnostics.worker_log import WorkerLog
 from jaxlab.health.supervisor.node import signals, standby
+from jaxlab.health.supervisor.node.exiting import ExitingProcesses
 from jaxlab.health.supervisor.node.in_worker import sitecustomize as hook
 from jaxlab.health.supervisor.node.rank_process import make_invocation, start_process
 from jaxlab.health.supervisor.node.reply_queue import ReplyQueue
@@ -71,7 +73,8 @@ from jaxlab.system.channel import (
 from jaxlab.system.files import write_text
 from jaxlab.system.host_devices import find_slot_devices, list_gpus
 from jaxlab.system.process import DEAD_STATES, cpu_time, open_pidfd, read_state
-from jaxlab.system.process_tree import kill_marked, watchdog
+from jaxlab.system.process_tree import find_marked, kill_marked, watchdog
+from jaxlab.system.save_reports import read_saves
 
 COORDINATOR_EXIT_S = 3.0
 LOG_FLUSH_S = 60.0
@@ -94,6 +97,12 @@ WRAPPED_EXIT_S = 5.0
 """Seconds for which a wrapper script's failed command must linger to fail the rank."""
 STOP_RESPONSE_S = 600.0
 """Seconds after a stop request in which an exit counts as the response to it."""
+KILL_WAIT_S = 2.0
+"""Seconds for which the agent waits for killed workers, before it reports again."""
+UPLOAD_PERIOD_S = 0.5
+"""Minimum seconds between two readings of a worker's connections."""
+MIN_UPLOAD_BYTES = 2**16
+"""The bytes from which a connection counts as an upload, and not as a request."""
 
 
 @dataclass
@@ -120,6 +129,9 @@ class Worker:
     """State for `read_process_stats`."""
     written: int = 0
     """The bytes that it is known to have written to files."""
+    uploads: dict[int, int] = field(default_factory=dict)
+    """The bytes that it is known to have sent to servers, by connection."""
+    uploads_read_at: float = -math.inf
     signaled: set[int] = field(default_factory=set)
     """The processes that have been asked to stop."""
     start_cold: Callable[[str], Worker] | None = None
@@ -163,13 +175,21 @@ class Worker:
         return code
 
     def count_written(self) -> int:
-        """Returns the bytes that its program has written to files."""
+        """Returns the bytes that its program has written to files, or uploaded."""
         if self.process.returncode is None:
-            for pid in self.process.pid, *self.read_marker(hook.PROGRAM_SUFFIX):
+            pids = {self.process.pid, *map(int, self.read_marker(hook.PROGRAM_SUFFIX))}
+            for pid in pids:
                 with contextlib.suppress(OSError, KeyError):  # it has exited
-                    counts = read_io(Path(f"/proc/{int(pid)}/io"))
+                    counts = read_io(Path(f"/proc/{pid}/io"))
                     self.written = max(self.written, counts["write_bytes"])
-        return self.written
+            # With a monitor, steps and declared saves show the progress.
+            is_due = time.monotonic() >= self.uploads_read_at + UPLOAD_PERIOD_S
+            if is_due and "phase" not in self.entry:
+                self.uploads_read_at = time.monotonic()
+                with contextlib.suppress(OSError):
+                    self.uploads |= read_uploads(pids)
+        uploaded = sum(x for x in self.uploads.values() if x >= MIN_UPLOAD_BYTES)
+        return self.written + uploaded
 
     def detach(self) -> None:
         """Lets its remaining descendants outlive the agent and write to its log."""
@@ -349,6 +369,7 @@ def run_agent(
                 report: messages.Report = {
                     "workers": [_pop_entry(w) for w in workers.values()],
                     "leaving": is_leaving,
+                    "is_busy": pool.exiting.poll(),
                     "facts": [event._asdict() for event in events],
                 }
                 channel.send("report", report)
@@ -375,6 +396,7 @@ class _WorkerPool:
         self.logs = logs
         self.token = token
         self.workers: dict[int, Worker] = {}
+        self.exiting = ExitingProcesses()
         self.coordinator = contextlib.ExitStack()
         self.clock = AwakeClock()
         """Measures the ages of the times in status files."""
@@ -395,6 +417,7 @@ class _WorkerPool:
     def close(self) -> None:
         self._standbys.close()
         self.kill()
+        self.exiting.wait(LOG_FLUSH_S)
         self._flush_logs()
         self.replies.close()
         self._status_folder.close()
@@ -457,7 +480,7 @@ class _WorkerPool:
             elif has_exited:
                 worker.start_cold = None
                 worker.kill()
-                kill_marked(f"{STATUS_FILE_ENV}={worker.board}")
+                kill_marked(_mark_worker(worker))
                 reason = standby.read_reason(worker.board) or standby.EXITED
                 with contextlib.suppress(OSError):  # then the rank has failed
                     self._add(start_cold(reason))
@@ -477,7 +500,9 @@ class _WorkerPool:
     def extend_for_saves(self, deadline: float) -> float:
         """Returns when to kill the workers: later while the job is still saving."""
         entries = [w.entry for w in self.workers.values() if not w.entry.get("exited")]
-        is_extended = self.is_job_saving or any(map(is_saving, entries))
+        is_extended = self.is_job_saving or any(
+            is_saving(x) or has_moving_save(x) for x in entries
+        )
         return deadline + CHECKPOINT_GRACE_S * is_extended
 
     def terminate(self, signal_name: str) -> None:
@@ -499,15 +524,16 @@ class _WorkerPool:
         self.checker.cancel()
         self._stop_signal = None
         for worker in self.workers.values():
+            self.exiting.add(worker.process, find_marked(_mark_worker(worker)))
             signals.send_signal(-worker.process.pid, signal.SIGKILL)
+        if self.workers:
+            marker = _env_marker(self.status_dir)
+            kill_marked(marker, KILL_WAIT_S / 2, exclude=self._standbys.list_pids())
+            self.exiting.wait(KILL_WAIT_S / 2)
         for worker in self.workers.values():
-            worker.kill()
+            worker.close_pidfd()
             for path in self.status_dir.glob(f"{worker.board.name}*"):
                 path.unlink(missing_ok=True)
-        if self.workers:
-            kill_marked(
-                _env_marker(self.status_dir), exclude=self._standbys.list_pids()
-            )
         self.workers.clear()
         # The shutdown waits for dead ranks, so it must not block the agent.
         closing = self.coordinator.pop_all()
@@ -556,7 +582,8 @@ def _handle_command(message: Message, pool: _WorkerPool, channel: Channel) -> No
             pool.terminate(str(body.get("signal")))
         elif message.kind == "kill":
             pool.kill()
-            channel.send("killed", {"port": free_port(body["address"])})
+            port = free_port(body["address"])
+            channel.send("killed", {"port": port, "is_busy": pool.exiting.poll()})
         elif message.kind == "request":
             write_text(pool.status_dir / REQUEST_FILE, json.dumps(body))
         elif message.kind == "warned":
@@ -634,6 +661,11 @@ def _env_marker(status_dir: str | Path) -> str:
     return f"{STATUS_FILE_ENV}={status_dir}/"
 
 
+def _mark_worker(worker: Worker) -> str:
+    """Returns the environment entry that marks a worker's descendants."""
+    return f"{STATUS_FILE_ENV}={worker.board}"
+
+
 def _poll_worker(worker: Worker, clock: AwakeClock) -> bool:
     """Refreshes the worker's report entry; returns whether to report immediately."""
     # A standby that exits before the call is replaced, and so is no failed rank.
@@ -669,6 +701,8 @@ def _poll_worker(worker: Worker, clock: AwakeClock) -> bool:
         and not worker.has_marker(hook.JOINED_SUFFIX),
         "asked": has_left and worker.marker_age(hook.STOP_SUFFIX) < STOP_RESPONSE_S,
     }
+    if (saves := read_saves(worker.board)) is not None:
+        worker.entry["saves"] = saves
     if state is not None:
         worker.num_samples = state.count
         samples = [_mark_suspended(sample, clock) for sample in state.samples]

@@ -135,6 +135,11 @@ def is_blocked(report: RankDiagnostics | None, state: WorkerState) -> bool:
     return bool(state["code"]) and all(_IDLE.search(x[0].file) for x in stacks)
 
 
+def is_in_orbax(report: RankDiagnostics) -> bool:
+    """Returns whether a rank's main thread saves with orbax, or waits for its save."""
+    return any("/orbax/checkpoint/" in frame.file for frame in read_stack(report))
+
+
 def is_in_barrier(report: RankDiagnostics | None) -> bool:
     """Returns whether a rank, or a thread that it waits for, needs all its peers."""
     if report is None or not (stack := read_stack(report)):

@@ -1,4 +1,4 @@
-"""Recognizes a rank that seems to hang or to be frozen, but downloads or saves."""
+"""Recognizes a rank that seems hung or frozen, but downloads, saves or logs."""
 
 import math
 from collections.abc import Mapping
@@ -8,12 +8,18 @@ import numpy as np
 
 from jaxlab.health.supervisor.context import Context
 from jaxlab.health.supervisor.diagnostics.stack_report import RankDiagnostics
-from jaxlab.health.supervisor.phases.activity import TRANSFER_WINDOW_S, has_transferred
+from jaxlab.health.supervisor.phases.activity import (
+    TRANSFER_WINDOW_S,
+    has_printed,
+    has_transferred,
+)
 from jaxlab.health.supervisor.phases.timeouts import MIN_PATIENCE_S
 from jaxlab.health.types import Diagnosis, JobStatus, Kind, Phase
 
 SAMPLE_INTERVAL_S = 2.0
 """Seconds between samples; less than any restart costs."""
+MAX_OUTPUT_S = 1800.0
+"""Seconds for which output alone is progress; a loop that only retries logs too."""
 
 
 class _Transfer(NamedTuple):
@@ -23,6 +29,7 @@ class _Transfer(NamedTuple):
     last: float
     enter_seq: int
     """The number of collectives that the rank had entered."""
+    has_printed: bool = False
 
     def is_over(self, now: float) -> bool:
         """Returns whether the transfer has been idle for too long to count as ongoing.
@@ -76,18 +83,23 @@ def _sample(
         sample = now, reports[rank]
         since, before = window_starts.setdefault(rank, sample)
         has_new_data = has_transferred(before, reports[rank], now - since)
-        if has_new_data:
+        is_recent = now - status.progress[rank] < MAX_OUTPUT_S
+        has_output = is_recent and has_printed(before, reports[rank])
+        if has_new_data or has_output:
             new = _Transfer(now, now, int(status.enter_seq[rank]))
-            ongoing[rank] = ongoing.get(rank, new)._replace(last=now)
-        if has_new_data or now - since >= TRANSFER_WINDOW_S:
+            transfer = ongoing.get(rank, new)
+            has_output |= transfer.has_printed
+            ongoing[rank] = transfer._replace(last=now, has_printed=has_output)
+        if has_new_data or has_output or now - since >= TRANSFER_WINDOW_S:
             window_starts[rank] = sample
     return Transfers(now, window_starts, ongoing)
 
 
 def excuse_ranks(transfers: Transfers, status: JobStatus, now: float) -> JobStatus:
-    """Returns `status` with the ranks that keep transferring data marked as paused."""
+    """Returns `status` with the ranks that transfer data or print marked as paused."""
     # A single burst may be a background thread's, as when it imports a library.
-    ranks = [rank for rank, x in transfers.ongoing.items() if x.last > x.began]
+    ongoing = transfers.ongoing.items()
+    ranks = [rank for rank, x in ongoing if x.last > x.began or x.has_printed]
     if not ranks:
         return status
     excused = np.isin(np.arange(len(status.phase)), ranks) & ~status.stopped
