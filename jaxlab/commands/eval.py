@@ -178,11 +178,12 @@ def evaluate_loss(options: Evaluation) -> dict[str, object]:
             scores = pair_scores.score_held_out_pairs(model, tokens, sequences)
         else:
             scores = corpus_loss.score_corpus(model, tokens, options.batches)
-    is_whole = options.corpus and model.run.data.validation == options.corpus
+    validation = model.run.data.validation
+    is_whole = options.corpus and validation == options.corpus
     return {
         "run": str(options.folder),
         "step": model.step,
-        "corpus": options.corpus or model.run.data.corpus,
+        "corpus": validation or options.corpus or model.run.data.corpus,
         "part": "all" if is_whole else "held out",
         **scores,
     }
@@ -204,7 +205,8 @@ def _load_corpus(options: Evaluation, model: Any) -> tuple[Any, Any]:
             model = corpus_loss.select_corpus(model, corpus, tokenizer)
             tokens = trained.load_held_out(model, corpus)
         else:
-            logger.info(f"the run has trained on {corpus}, so only held-out rows count")
+            held_out = model.run.data.validation or "its held-out rows"
+            logger.info(f"the run has trained on {corpus}, so this scores {held_out}")
         context = _read_context(options, model)[1]
         if has_pairs(tokens.flags("eval")) and options.seq_len is None:
             run = pair_scores.fit_length(model.run, tokens, context)

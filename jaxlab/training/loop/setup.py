@@ -133,6 +133,7 @@ class Loop:
         shape = batch.inputs_abt.shape
         # The monitor expects a compilation only in the first step.
         pause = self.job.health.pause if self._step_fns else contextlib.nullcontext
+        name = "a step of another shape" if self._step_fns else "the first step"
         step_fn = self._step_fns[shape] = self.job.program.step
         with (
             pause("compilation"),
@@ -145,7 +146,7 @@ class Loop:
             # A synchronous first call would count the step itself as compile time.
             step_fn = cpu_dispatch.compile_with_reused_memory(step_fn, state, batch)
             self._step_fns[shape] = step_fn
-        with log_while_busy("running the first step"):
+        with log_while_busy(f"running {name}"):
             return step_fn(state, batch)
 
     def sync_peers(self, step: int, state: State, final: bool) -> tuple[int, State]:
