@@ -50,7 +50,7 @@ nav:
           - Fine-tuning: finetuning.md
           - Hugging Face models: huggingface.md
           - Custom models: own_model.md
-          - Gemma 4 and other Tunix models: tunix.md
+          - A model from another library: tunix.md
           - GPUs: gpus.md
           - Sharding: sharding.md
           - Clusters and buckets: clusters.md

@@ -12,7 +12,7 @@ Training needs 16 bytes a parameter and the activations; --mesh.fsdp 8 shards th
     --lora.rank 16
 
 trains small adapters and freezes the weights, which then take 2 bytes a parameter (4 on
-a CPU), or 1 with --frozen-dtype int8.
+a CPU), 1 with --frozen-dtype int8, or 0.56 with --frozen-dtype nf4.
 
 Unless flags set them, the layers are scanned, a CPU computes in float32, LoRA has a
 learning rate of 3e-4, the warmup is shorter in short runs, and a sequence holds the

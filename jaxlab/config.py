@@ -43,10 +43,8 @@ from jaxlab.models.gpt_sizes import (
 from jaxlab.models.gpt_sizes import (
     EXECUTION_FIELDS as EXECUTION_FIELDS,
 )
-from jaxlab.models.gpt_sizes import (
-    RopeScaling,
-    Scales,
-)
+from jaxlab.models.gpt_sizes import Scales
+from jaxlab.models.layer_sizes import RopeScaling
 from jaxlab.models.pretrained import PretrainedLoader
 from jaxlab.optimizers import (
     AdamW,
@@ -399,9 +397,9 @@ class Run(AutoFields):
     trainable: str | None = None
     """regular expression for the weights to train, such as layer_29|norm; all others
     are frozen; None: all weights, or the adapters with lora.rank"""
-    frozen_dtype: Literal["auto", "float32", "bfloat16", "int8"] = "auto"
-    """storage dtype of frozen weights; auto: the compute dtype; int8: quantizes the
-    layers' matrices to a quarter of float32's memory"""
+    frozen_dtype: Literal["auto", "float32", "bfloat16", "int8", "nf4"] = "auto"
+    """storage dtype of frozen weights; auto: the compute dtype; int8 and nf4: quantize
+    the layers' matrices to 8 bits, or to the 4 bits of QLoRA"""
     trainable_tokens: tuple[int, ...] | None = field(default=None, kw_only=True)
     """token ids whose rows of a frozen embedding and output head are trained; None: the
     corpus's special tokens that the base model has not learned; empty: none"""

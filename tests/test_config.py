@@ -16,9 +16,8 @@ import jaxlab
 from jaxlab import config
 from jaxlab.cli import run_command
 from jaxlab.commands.train import with_default_config
-from jaxlab.config import GPT, AdamW, MeshShape, Run
+from jaxlab.config import GPT, AdamW, MeshShape, RopeScaling, Run
 from jaxlab.errors import ConfigError
-from jaxlab.models import gpt_sizes
 from jaxlab.parallel import mesh_config
 from jaxlab.system.flags import parse_options
 from jaxlab.training.inputs import checks
@@ -40,7 +39,7 @@ def test_shipped_configs_round_trip_through_json(path, tmp_path):
 @given(
     lr=st.floats(allow_nan=False, allow_infinity=False),
     seed=st.integers(0, 2**31),
-    scaling=st.none() | st.builds(gpt_sizes.RopeScaling),
+    scaling=st.none() | st.builds(RopeScaling),
     kv_heads=st.none() | st.integers(1, 64),
 )
 def test_json_is_exact(lr, seed, scaling, kv_heads):

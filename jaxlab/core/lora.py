@@ -19,7 +19,16 @@ import jax.numpy as jnp
 from jax.tree_util import KeyPath
 
 from jaxlab.core.model import Model, compute_dtype
-from jaxlab.core.param_types import Int8, LowRank, TokenRows, materialize, quantize_int8
+from jaxlab.core.param_types import (
+    NF4,
+    NF4_BLOCK,
+    Int8,
+    LowRank,
+    TokenRows,
+    materialize,
+    quantize_int8,
+    quantize_nf4,
+)
 from jaxlab.errors import ConfigError
 from jaxlab.parallel import collectives
 from jaxlab.parallel.mesh import get_target_platform
@@ -28,6 +37,22 @@ _NO_FROZEN_EMBEDDING = (
     "trainable_tokens needs a frozen matrix with the logical axis vocab, such as the "
     "embedding with --lora.rank; this run has none, so remove --trainable-tokens"
 )
+
+
+class Quantizer(NamedTuple):
+    """A storage dtype to which the device converts a frozen matrix."""
+
+    leaf: type[Int8 | NF4]
+    quantize: Callable[[jax.Array], Any]
+    loading_dtype: str
+    block: int
+    """A matrix whose inputs are no multiple of this is not quantized."""
+
+
+QUANTIZERS = {
+    "int8": Quantizer(Int8, quantize_int8, "float32", 1),
+    "nf4": Quantizer(NF4, quantize_nf4, "bfloat16", NF4_BLOCK),
+}
 
 
 class WeightRole(NamedTuple):
@@ -92,7 +117,10 @@ def plan_tuning(run: Any, model: Model, shapes: chex.ArrayTree) -> TuningPlan:
         if axes is not None and ("vocab" in axes or "expert" in axes):
             frozen_dtypes[name] = matrix_dtype
         else:
-            frozen_dtypes[name] = hidden_dtype
+            block = QUANTIZERS[hidden_dtype].block if hidden_dtype in QUANTIZERS else 1
+            frozen_dtypes[name] = (
+                matrix_dtype if leaf.shape[-2] % block else hidden_dtype
+            )
             hidden_matrices.add(name)
 
     trained = _match_names("trainable", run.trainable, names)
@@ -124,11 +152,11 @@ def _choose_frozen_dtypes(run: Any, model: Model) -> tuple[str, str]:
     """
     model_dtype = compute_dtype(run.model)
     dtype = model_dtype if run.frozen_dtype == "auto" else run.frozen_dtype
-    if dtype != "int8":
+    if dtype not in QUANTIZERS:
         return dtype, dtype
     if not model.lazy:
         raise ConfigError(
-            "frozen_dtype int8 needs a model that dequantizes each weight on use "
+            f"frozen_dtype {dtype} needs a model that dequantizes each weight on use "
             f"(`Model.lazy`), and {type(run.model).__name__} does not; use bfloat16 or "
             "float32"
         )
@@ -226,15 +254,17 @@ def frozen_to_storage(
 
 
 def loading_dtype(plan: TuningPlan, path: KeyPath) -> str:
-    """Returns the dtype to which the host casts a weight; devices quantize to int8."""
+    """Returns the dtype to which the host casts a weight; devices quantize it."""
     dtype = plan.roles[weight_name(path)].dtype
-    return "float32" if dtype == "int8" else dtype
+    return QUANTIZERS[dtype].loading_dtype if dtype in QUANTIZERS else dtype
 
 
 def _cast(role: WeightRole, x: chex.ArrayTree) -> chex.ArrayTree:
     if not isinstance(x, jax.Array):
         return x  # already quantized
-    return jax.jit(quantize_int8)(x) if role.dtype == "int8" else x.astype(role.dtype)
+    if quantizer := QUANTIZERS.get(role.dtype):
+        return jax.jit(quantizer.quantize)(x)
+    return x.astype(role.dtype)
 
 
 def split_params(
@@ -296,7 +326,8 @@ def split_axis_names(plan: TuningPlan, names: chex.ArrayTree) -> tuple[Any, Any]
         if role.token_axis is not None:
             trained = TokenRows({str(x): (None,) for x in plan.tokens}, role.token_axis)
         params.append(axes if role.trained else trained)
-        stored = Int8(axes, out_axes) if role.dtype == "int8" else axes
+        quantizer = QUANTIZERS.get(role.dtype)
+        stored = quantizer.leaf(axes, out_axes) if quantizer else axes
         frozen.append(None if role.trained else stored)
     return _unflatten(plan, params, frozen)
 
@@ -310,7 +341,7 @@ def _unflatten(
 
 
 def adapt_model(plan: TuningPlan, model: Model) -> Model:
-    """Wraps a model that is not `lazy`, so that it accepts int8 and LoRA weights."""
+    """Wraps a model that is not `lazy`, to accept quantized and LoRA weights."""
     if model.lazy or all(role.trained for role in plan.roles.values()):
         return model
 

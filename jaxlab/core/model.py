@@ -78,7 +78,7 @@ class Model(NamedTuple):
     """Training FLOPs per token by sequence length, for MFU; None: 6 per weight."""
     lazy: bool = False
     """Whether `apply` and `generate` call `astype` on each weight where they use it.
-    They then receive int8 and LoRA leaves unexpanded."""
+    They then receive quantized and LoRA leaves unexpanded."""
     features: Callable[..., tuple[Any, Any]] | None = None
     """With `logits`, enables the chunked loss. It takes the arguments of `apply` and
     returns the final hidden states, [b, t, width], and the output head's weights."""

@@ -1,4 +1,4 @@
-"""Leaves of a parameter tree that are not arrays: int8 matrices and LoRA adapters.
+"""Leaves of a parameter tree that are not arrays: quantized matrices and adapters.
 
 A model with `Model.lazy` receives them as they are and calls `astype` where it uses a
 weight. For other models `materialize` converts them to arrays first.
@@ -11,12 +11,26 @@ from typing import Any, NamedTuple
 import chex
 import jax
 import jax.numpy as jnp
+import numpy as np
 from jaxtyping import Array, Float
 
 from jaxlab.parallel.mesh import lookup_aborts_partitioner
 
 INT8_MAX = 127
 """The largest level; -128 is unused, so that the levels are symmetric around zero."""
+NF4_LEVELS = np.array(
+    [
+        *(-1.0, -0.6961928009986877, -0.5250730514526367, -0.39491748809814453),
+        *(-0.28444138169288635, -0.18477343022823334, -0.09105003625154495, 0.0),
+        *(0.07958029955625534, 0.16093020141124725, 0.24611230194568634),
+        *(0.33791524171829224, 0.44070982933044434, 0.5626170039176941),
+        *(0.7229568362236023, 1.0),
+    ],
+    np.float32,
+)
+"""Quantiles of a normal distribution, from appendix E of QLoRA (arXiv 2305.14314)."""
+NF4_BLOCK = 64
+"""The consecutive inputs that share a scale, as in bitsandbytes."""
 
 
 class Int8(NamedTuple):
@@ -46,6 +60,48 @@ def quantize_int8(x: Float[Array, "*layers i o"]) -> Int8:
     # An output whose weights are all zero would divide by zero.
     scale = jnp.where(scale > 0, scale, 1)
     return Int8(jnp.round(x / scale).astype(jnp.int8), scale)
+
+
+class NF4(NamedTuple):
+    """A frozen matrix [..., in, out] in QLoRA's 4-bit NormalFloat."""
+
+    values: Any
+    """uint8[..., in / 2, out]; the low bits have a block's second half"""
+    scale: Any
+    """float32[..., in / NF4_BLOCK, out]"""
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        """Shape of the matrix."""
+        *layers, half, out = self.values.shape
+        return *layers, 2 * half, out
+
+    def astype(self, dtype: jax.typing.DTypeLike) -> Array:
+        """Dequantizes the matrix."""
+        *layers, blocks, out = self.scale.shape
+        packed = self.values.reshape(*layers, blocks, -1, out)
+        codes = jnp.concatenate([packed >> 4, packed & 15], axis=-2)
+        # Unlike a lookup, a selection is elementwise, and so easy to fuse and to shard.
+        levels = (jnp.full(codes.shape, level) for level in NF4_LEVELS)
+        unit = jax.lax.select_n(codes.astype(jnp.int32), *levels)
+        return (unit * self.scale[..., None, :]).astype(dtype).reshape(self.shape)
+
+
+def quantize_nf4(x: Float[Array, "*layers i o"]) -> NF4:
+    """Quantizes a matrix as bitsandbytes does one that was loaded in bfloat16.
+
+    Each weight gets the nearest of `NF4_LEVELS`, times the largest weight of its block.
+    The number of inputs must be a multiple of `NF4_BLOCK`.
+    """
+    *layers, _, out = x.shape
+    blocks = x.reshape(*layers, -1, NF4_BLOCK, out).astype(jnp.float32)
+    blocks = jax.lax.reduce_precision(blocks, exponent_bits=8, mantissa_bits=7)
+    scale = jnp.max(jnp.abs(blocks), axis=-2, keepdims=True)
+    unit = blocks * (1 / jnp.where(scale > 0, scale, 1))
+    bounds = (NF4_LEVELS[:-1] + NF4_LEVELS[1:]) / 2
+    codes = jnp.asarray(sum((unit > bound).astype(jnp.uint8) for bound in bounds))
+    high, low = jnp.split(codes, 2, axis=-2)
+    return NF4((high << 4 | low).reshape(*layers, -1, out), scale[..., 0, :])
 
 
 @partial(
@@ -116,7 +172,7 @@ class TokenRows:
 
 
 class AdaptedMatrix(NamedTuple):
-    """A frozen matrix, which is an array or an `Int8`, with its adapter."""
+    """A frozen matrix, which is an array or quantized, with its adapter."""
 
     base: Any
     adapter: Any
@@ -189,4 +245,4 @@ def materialize(weights: chex.ArrayTree) -> Any:
 
 
 def _is_leaf(x: object) -> bool:
-    return x is None or isinstance(x, Int8 | LowRank | TokenRows | AdaptedMatrix)
+    return x is None or isinstance(x, Int8 | NF4 | LowRank | TokenRows | AdaptedMatrix)

@@ -3,7 +3,8 @@
 Prefill runs all but the last token of each prompt through the model in chunks, without
 computing logits. Each decode step then feeds every sequence its newest token and
 samples the next (`jaxlab.core.sampling`). Prompts are right-padded: a sequence never
-attends past its own position, and overwrites the padding as it advances.
+attends past its own position, and overwrites the padding as it advances. A recurrent
+layer skips the padding.
 
 Shape suffixes: b batch, t sequence, v vocabulary.
 """
@@ -27,6 +28,7 @@ from jaxlab._compat import cpu_compiler_options
 from jaxlab.core.sampling import sample_at_position
 from jaxlab.errors import ConfigError
 from jaxlab.models import gpt
+from jaxlab.models.delta_rule import DeltaCache
 from jaxlab.models.gpt_sizes import GPTSizes
 from jaxlab.models.kernels import on_cpu
 from jaxlab.models.kv_cache import Caches, KVCache, empty_sampling_cache
@@ -34,12 +36,21 @@ from jaxlab.parallel.mesh import RULES, constrain
 
 PREFILL_CHUNK = 512
 """The maximum number of prompt tokens per prefill call, which bounds memory."""
+FLOAT32_PARAMS = ("scale", "log_rate", "step_bias", "conv")
+"""The parameters that the model reads in float32: of norms and of the delta rule."""
 
 
 def _shard_cache(cache: Caches) -> Caches:
     layers = (None,) if isinstance(cache, KVCache) else ()
     names = (*layers, "batch", None, "kv_heads", None)
-    return jax.tree.map(lambda x: constrain(x, *names), cache)
+
+    def shard(x: Any) -> Any:
+        if isinstance(x, DeltaCache):
+            recent_bwm = constrain(x.recent_bwm, "batch")
+            return DeltaCache(recent_bwm, constrain(x.state_bhev, "batch", "heads"))
+        return constrain(x, *names)
+
+    return jax.tree.map(shard, cache, is_leaf=lambda x: isinstance(x, DeltaCache))
 
 
 def _forward(model, params, cache, tokens_bt, positions_bt, **inputs):
@@ -200,8 +211,9 @@ def compile_generation(
 
 
 def choose_param_dtype(path: Sequence[Any], matrix_dtype: str) -> str:
-    """Returns the dtype in which sampling reads a parameter: norms stay in float32."""
-    return "float32" if getattr(path[-1], "key", None) == "scale" else matrix_dtype
+    """Returns the dtype in which sampling reads a parameter."""
+    is_float32 = getattr(path[-1], "key", None) in FLOAT32_PARAMS
+    return "float32" if is_float32 else matrix_dtype
 
 
 @functools.cache
@@ -216,8 +228,9 @@ def _compile(model, dtype, rows, size, temperature, top_k, top_p, vocab) -> Prog
     key = jax.eval_shape(lambda: jax.random.key(0))
     sampling = dict(temperature=temperature, top_k=top_k, top_p=top_p, vocab=vocab)
     shared = model, params, cache
+    inputs = {"lengths_b": per_sequence} if model.is_recurrent else {}
     lowered = (
-        prefill.lower(*shared, int32((rows, size.chunk)), int32(())),
+        prefill.lower(*shared, int32((rows, size.chunk)), int32(()), **inputs),
         decode.lower(*shared, per_sequence, per_sequence, key=key, **sampling),
     )
     with ThreadPoolExecutor() as pool:
@@ -246,7 +259,7 @@ def generate_tokens(
     """Generates continuations of a batch of prompts, streaming one step at a time.
 
     With sharded parameters, iterate inside `jax.set_mesh`. The KV cache is sized to
-    fit, so there is no length limit.
+    fit, so only LongRoPE has a length limit.
 
     Args:
         model: a resolved config (`GPT.resolved`).
@@ -300,6 +313,12 @@ def _check_arguments(model, prompts, tokens, temperature, top_k, top_p):
                 f"prompt {row} has token {bad}, but the model's vocabulary ends at "
                 f"{model.vocab - 1}; use the model's own tokenizer"
             )
+    total = max(map(len, prompts)) + tokens
+    if model.long_rope and total > model.long_rope.original_length:
+        raise ConfigError(
+            f"the prompt and the new tokens are {total:,}, but a model with LongRoPE "
+            f"samples only up to {model.long_rope.original_length:,}; ask for fewer"
+        )
     for name, value, low, high in (
         ("tokens", tokens, 0, np.inf),
         ("temperature", temperature, 0, np.inf),
@@ -320,7 +339,9 @@ def _decode_loop(model, params, prompts, tokens, key, programs, eos):
     cache = _new_cache(model, len(tokens_bt), slots)
     for start in range(0, padded, chunk):
         chunk_bt = tokens_bt[:, start : start + chunk]
-        cache = programs.prefill(params, cache, chunk_bt, np.int32(start))
+        lengths_b = np.clip(length_b - 1 - start, 0, chunk)
+        inputs = {"lengths_b": lengths_b} if model.is_recurrent else {}
+        cache = programs.prefill(params, cache, chunk_bt, np.int32(start), **inputs)
 
     step = partial(programs.decode, params, key=key)
     position_b = length_b - 1

@@ -15,9 +15,9 @@ e head dimension, f MLP width, v vocabulary, l layers, n experts.
 
 import dataclasses
 import functools
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import chex
 import flax.linen as nn
@@ -26,187 +26,30 @@ import jax.numpy as jnp
 import optax
 from jaxtyping import Array, Bool, Float, Int
 
+from jaxlab.core import stacks
 from jaxlab.core.model import Layers, Routing
 from jaxlab.data.prefixes import PrefixTree
-from jaxlab.models import initializers, kernels, kv_cache
+from jaxlab.models import initializers, kernels, kv_cache, rotary
+from jaxlab.models.block import Block, LayerInputs
 from jaxlab.models.gpt_sizes import GPTSizes
-from jaxlab.models.layers import (
-    Linear,
-    RMSNorm,
-    apply_kernel,
-    choose_remat_policy,
-    get_param,
-)
-from jaxlab.models.moe import GATED_ACTIVATIONS, ROUTING, Experts
-from jaxlab.models.rotary import apply_rope, rope_tables_by_kind
-from jaxlab.parallel.collectives import embed_tokens, gather_sequence, scatter_sequence
+from jaxlab.models.layer_sizes import LayerSizes, Rope, find_kv_source
+from jaxlab.models.layers import RMSNorm, apply_kernel, choose_remat_policy, get_param
+from jaxlab.models.moe import ROUTING
+from jaxlab.parallel.collectives import embed_tokens, gather_sequence
 from jaxlab.parallel.mesh import constrain
 
-EMBEDDING_STD = 0.02
-"""The initial embeddings' standard deviation. A tied table is also the output matrix,
-so a small one keeps the first logits small."""
 
+class _Context(NamedTuple):
+    """What the layers get besides the residual stream and their cache."""
 
-class Attention(nn.Module):
-    """Causal grouped-query attention with rotary embeddings (arXiv 2305.13245)."""
-
-    model: GPTSizes
-    by_hand: bool = False
-    kind: str | None = dataclasses.field(default=None, kw_only=True)
-    """See `Block.kind`."""
-
-    @nn.compact
-    def __call__(
-        self, x_btd, cache, turn_bte, mask_bts, positions_bt, segments_bt, layer
-    ):
-        c = self.model
-        x_btd = gather_sequence(x_btd, self.by_hand)
-        b, t, _ = x_btd.shape
-
-        def project(name, num_heads, axis, normalize):
-            linear = Linear(
-                num_heads * c.head_dim,
-                ("embed", axis),
-                by_hand=self.by_hand,
-                bias="qkv" in c.biases,
-                name=name,
-            )
-            y = linear(x_btd)
-            if normalize and c.qk_norm_over == "heads":
-                y = RMSNorm(c.norm_eps, name=f"{name}_norm")(y)
-            y = y.reshape(b, t, num_heads, c.head_dim)
-            y = constrain(y, "batch", None, axis, None)
-            if normalize and c.qk_norm_over == "head":
-                y = RMSNorm(c.norm_eps, name=f"{name}_norm")(y)
-            return y
-
-        q_bthe = project("q", c.heads, "heads", normalize=c.qk_norm)
-        k_btke = project("k", c.kv_heads, "kv_heads", normalize=c.qk_norm)
-        v_btke = project("v", c.kv_heads, "kv_heads", normalize=False)
-        if turn_bte is not None:
-            q_bthe = apply_rope(q_bthe, turn_bte)
-            k_btke = apply_rope(k_btke, turn_bte)
-
-        def attend(window, q_bthe, k_btke, v_btke, cache):
-            options: dict[str, Any] = dict(
-                scale=c.scales.attention, softcap=c.scales.attention_cap
-            )
-            qkv = (q_bthe, k_btke, v_btke)
-            if cache is not None:
-                return kv_cache.cached_attention(
-                    *qkv, cache, layer, positions_bt, window=window, **options
-                )
-            mask = kernels.Mask(causal=True, window=window, segments_bt=segments_bt)
-            if mask_bts is not None:
-                mask = kernels.Mask(allowed_bts=mask_bts)
-            return kernels.attention(*qkv, mask, **options), None
-
-        # Without its own kind, this module stands for every layer.
-        kinds = c.kinds() if self.kind is None else (self.kind,)
-        windows = [c.window if kind == "window" else None for kind in kinds]
-        if len(set(windows)) == 1:
-            out_bthe, cache = attend(windows[0], q_bthe, k_btke, v_btke, cache)
-        else:  # under scan: branch, so that each window size stays static
-            has_window_l = jnp.array([window is not None for window in windows])
-            attend_window = partial(attend, c.window)
-            attend_all = partial(attend, None)
-            operands = (q_bthe, k_btke, v_btke, cache)
-            out_bthe, cache = jax.lax.cond(
-                has_window_l[layer], attend_window, attend_all, *operands
-            )
-
-        # Each layer adds to the residual stream twice, so this bounds its variance.
-        variance = 1 / (2 * c.layers)
-        out = Linear(
-            c.width,
-            ("heads", "embed"),
-            variance,
-            by_hand=self.by_hand,
-            bias="out" in c.biases,
-            name="out",
-        )
-        y_btd = out(out_bthe.reshape(b, t, -1))
-        return scatter_sequence(y_btd, self.by_hand), cache
-
-
-class MLP(nn.Module):
-    """Feed-forward layer: SwiGLU or GEGLU (arXiv 2002.05202), or GELU."""
-
-    model: GPTSizes
-    by_hand: bool = False
-
-    @nn.compact
-    def __call__(self, x_btd):
-        c = self.model
-        assert c.mlp, "resolve the config first"
-        linear = partial(Linear, by_hand=self.by_hand, bias="mlp" in c.biases)
-        x_btd = gather_sequence(x_btd, self.by_hand)
-        hidden = partial(linear, c.mlp, ("embed", "mlp"))
-        # Otherwise a scan stores each intermediate of the activation for the gradient.
-        recompute = partial(jax.checkpoint, prevent_cse=False)
-        if c.activation in GATED_ACTIVATIONS:
-            activation = GATED_ACTIVATIONS[c.activation]
-            gated = recompute(lambda gate, up: activation(gate) * up)
-            h_btf = gated(hidden(name="gate")(x_btd), hidden(name="up")(x_btd))
-        else:
-            h_btf = recompute(nn.gelu)(hidden(name="up")(x_btd))
-        h_btf = constrain(h_btf, "batch", None, "mlp")
-        # The initial variance shrinks with the depth, as for the output of attention.
-        down = linear(c.width, ("mlp", "embed"), 1 / (2 * c.layers), name="down")
-        return scatter_sequence(down(h_btf), self.by_hand)
-
-
-class Block(nn.Module):
-    """A transformer block: x + attention(norm(x)), then x + mlp(norm(x)).
-
-    `GPTSizes.norms` selects pre-norm (as shown), post-norm or both.
-    """
-
-    model: GPTSizes
-    by_hand: bool = False
-    kind: str | None = dataclasses.field(default=None, kw_only=True)
-    """The attention kind, as in `GPTSizes.pattern`; None: look it up by layer index."""
-
-    @nn.compact
-    def __call__(
-        self,
-        x_btd,
-        cache,
-        turn_bte,
-        mask_bts=None,
-        positions_bt=None,
-        segments_bt=None,
-        layer=0,
-    ):
-        c = self.model
-        by_hand = self.by_hand
-
-        def norm(x_btd, name, where):
-            enabled = c.norms in (where, "both")
-            return RMSNorm(c.norm_eps, name=name)(x_btd) if enabled else x_btd
-
-        def add(x_btd, y_btd, name):
-            y_btd = scale_in_float32(norm(y_btd, name, "after"), c.scales.residual)
-            return constrain(x_btd + y_btd, "batch", None, None)
-
-        y_btd, cache = Attention(c, by_hand, kind=self.kind, name="attention")(
-            norm(x_btd, "attention_norm", "before"),
-            cache,
-            turn_bte,
-            mask_bts,
-            positions_bt,
-            segments_bt,
-            layer,
-        )
-        x_btd = add(x_btd, y_btd, "attention_out_norm")
-        mlp = (Experts if c.experts else MLP)(c, by_hand, name="mlp")
-        y_btd = mlp(norm(x_btd, "mlp_norm", "before"))
-        return add(x_btd, y_btd, "mlp_out_norm"), cache
-
-
-def scale_in_float32(x: Array, factor: float) -> Array:
-    """Returns `x * factor`, computed in float32 and rounded once to x's dtype."""
-    return x if factor == 1 else (x.astype(jnp.float32) * factor).astype(x.dtype)
+    tables: tuple[rotary.RopeTables | None, ...]
+    """The tables of each of `_list_ropes`."""
+    positions_bt: Array
+    segments_bt: Any
+    mask_bts: Array | None = None
+    lengths_b: Array | None = None
+    inputs_btlp: Array | None = None
+    added_nbtd: Array | None = None
 
 
 class GPT(nn.Module):
@@ -239,6 +82,7 @@ class GPT(nn.Module):
         places_bte: Int[Array, "#b t #half"] | None = None,
         added_nbtd: Float[Array, "n b t d"] | None = None,
         mask_bts: Bool[Array, "#b t t"] | None = None,
+        lengths_b: Int[Array, " b"] | None = None,
     ) -> Any:
         """Computes next-token logits.
 
@@ -254,6 +98,8 @@ class GPT(nn.Module):
             added_nbtd: DeepStack residuals, added after the first n layers.
             mask_bts: replaces the attention mask: causality, segments and window. It
                 cannot be combined with a cache.
+            lengths_b: the tokens before each sequence's padding, which must not enter
+                the cached state of a recurrent layer; default: all.
 
         Returns:
             Logits float32[b, t, v], rounded to the compute dtype, or hidden states
@@ -267,7 +113,7 @@ class GPT(nn.Module):
         assert mask_bts is None or cache is None, "a cache implies the causal mask"
         b, t = tokens_bt.shape
         dtype = jnp.dtype(c.dtype)
-        init = nn.initializers.normal(EMBEDDING_STD)
+        init = initializers.EMBEDDING_INIT
         param = partial(get_param, self, dtype=dtype, manual=by_hand)
         table_vd = param("embedding", init, (c.vocab, c.width), ("vocab", "embed"))
         # Gather the width before the lookup. Otherwise the partitioner replicates the
@@ -279,15 +125,25 @@ class GPT(nn.Module):
             x_btd = constrain(embeddings_btd.astype(dtype), "batch", None, None)
 
         if positions_bt is None:
-            positions_bt = _find_positions(segments_bt, t)
-        rope_positions = positions_bt if places_bte is None else places_bte
-        rope = rope_tables_by_kind(c, rope_positions)
-        positions_bt = jnp.broadcast_to(positions_bt, (b, t))
-
-        is_stacked = cache is None or isinstance(cache, kv_cache.KVCache)
-        apply_blocks = self._apply_blocks if is_stacked else self._apply_cached_blocks
-        shared = mask_bts, positions_bt, segments_bt
-        x_btd, cache = apply_blocks(added_nbtd, x_btd, cache, rope, *shared)
+            positions_bt = _find_positions(c, segments_bt, t)
+        inputs_btlp = None
+        if c.layer_inputs:
+            inputs_btlp = LayerInputs(c, name="inputs")(tokens_bt, x_btd)
+        context = _Context(
+            _compute_tables(c, positions_bt if places_bte is None else places_bte),
+            jnp.broadcast_to(positions_bt, (b, t)),
+            segments_bt,
+            mask_bts,
+            lengths_b,
+            inputs_btlp,
+            added_nbtd,
+        )
+        if type(cache) is tuple:
+            x_btd, cache = self._apply_cached_blocks(x_btd, cache, context)
+        elif c.scan:
+            x_btd, cache = self._scan_blocks(x_btd, cache, context)
+        else:
+            x_btd, cache = self._apply_blocks(x_btd, cache, context)
         x_btd = RMSNorm(c.norm_eps, name="norm")(x_btd)
         if features:
             return x_btd if cache is None else (x_btd, cache)
@@ -304,78 +160,169 @@ class GPT(nn.Module):
         logits_btv = compute_logits(c, x_btd, kernel_dv, by_hand, few_rows=few_rows)
         return logits_btv if cache is None else (logits_btv, cache)
 
-    def _apply_blocks(self, added_nbtd, x_btd, cache, rope, *shared):
+    def _apply_blocks(self, x_btd: Array, cache: Any, context: _Context) -> Any:
         c = self.model
-        block = _block_class(c)
-        kinds = c.kinds()
-        if c.scan:
-            rope_at = _rope_by_layer(rope, kinds)
+        block = partial(_block_class(c), c, self.by_hand)
+        layers = c.list_layers()
+        blocks = [block(sizes=x, name=f"layer_{i}") for i, x in enumerate(layers)]
+        return _run_layers(c, blocks, 0, x_btd, cache, context)
 
-            def apply_layer(block, carry, layer):
-                x_btd, cache = block(*carry, rope_at(layer), *shared, layer)
-                return (_add_deepstack(added_nbtd, layer, x_btd), cache), None
+    def _scan_blocks(self, x_btd: Array, cache: Any, context: _Context) -> Any:
+        c = self.model
 
-            layers = nn.scan(
-                apply_layer,
-                length=c.layers,
-                variable_axes={"params": 0, ROUTING: 1},
-                split_rngs={"params": True},
-                metadata_params={nn.PARTITION_NAME: None},
-            )
-            block = block(c, self.by_hand, name="layers")
-            return layers(block, (x_btd, cache), jnp.arange(c.layers))[0]
-        for i, kind in enumerate(kinds):
-            module: Any = block(c, self.by_hand, kind=kind, name=f"layer_{i}")
-            x_btd, cache = module(x_btd, cache, rope[kind], *shared, i)
-            x_btd = _add_deepstack(added_nbtd, i, x_btd)
-        return x_btd, cache
+        def apply_period(module: nn.Module, carry: Any, first: Array) -> Any:
+            if isinstance(module, _Period):
+                return module(first, *carry, context), None
+            return _run_layers(c, [module], first, *carry, context), None
 
-    def _apply_cached_blocks(
-        self,
-        added_nbtd: Array | None,
-        x_btd: Array,
-        caches: Any,
-        rope: Mapping[str, Any],
-        *shared: Any,
-    ) -> tuple[Array, Any]:
+        scan = nn.scan(
+            apply_period,
+            length=c.layers // c.period,
+            variable_axes={"params": 0, ROUTING: 1},
+            split_rngs={"params": True},
+            metadata_params={nn.PARTITION_NAME: None},
+        )
+        if c.period == 1:
+            module = _block_class(c)(c, self.by_hand, name="layers")
+        else:
+            module = _Period(c, name="layers")
+        return scan(module, (x_btd, cache), jnp.arange(0, c.layers, c.period))[0]
+
+    def _apply_cached_blocks(self, x_btd: Array, cache: Any, context: _Context) -> Any:
         """Applies each layer with a cache of its own, so it unrolls a `scan` too."""
         c = self.model
         params = nn.unbox(self.variables["params"])
-        updated = []
-        for i, (kind, cache) in enumerate(zip(c.kinds(), caches, strict=True)):
-            variables = {"params": _get_layer_params(params, i)}
-            x_btd, cache = _apply_cached_block(
-                c, kind, variables, x_btd, cache, rope[kind], *shared
-            )
-            x_btd = _add_deepstack(added_nbtd, i, x_btd)
-            updated.append(cache)
-        return x_btd, tuple(updated)
+        blocks = [
+            partial(_apply_cached_block, c, sizes, _get_layer_params(params, i))
+            for i, sizes in enumerate(c.list_layers())
+        ]
+        return _run_layers(c, blocks, 0, x_btd, cache, context)
+
+
+class _Period(nn.Module):
+    """The layers of `GPTSizes.blocks`, which a scan repeats."""
+
+    model: GPTSizes
+
+    @nn.compact
+    def __call__(
+        self, first: Array, x_btd: Array, cache: Any, context: _Context
+    ) -> Any:
+        c = self.model
+        block = partial(_block_class(c), c)
+        blocks = [block(sizes=x, name=f"block_{i}") for i, x in enumerate(c.blocks)]
+        return _run_layers(c, blocks, first, x_btd, cache, context)
+
+
+def _run_layers(
+    model: GPTSizes,
+    blocks: Sequence[Callable[..., Any]],
+    first: int | Array,
+    x_btd: Array,
+    cache: Any,
+    context: _Context,
+) -> tuple[Array, Any]:
+    """Applies consecutive layers, and returns their output and the updated cache.
+
+    `first`, the index of the first of them, is a multiple of the model's period.
+    """
+    layers = model.list_layers()
+    is_per_layer = type(cache) is tuple
+    memories = []
+    for i, block in enumerate(blocks):
+        memory = cache[i] if is_per_layer else cache
+        if (source := find_kv_source(layers, i)) is not None:
+            memory = memories[source]
+        index = first + i if i else first
+        x_btd, memory = block(x_btd, memory, *_select(model, context, i, index))
+        x_btd = _add_deepstack(context.added_nbtd, index, x_btd)
+        memories.append(memory if source is None else None)
+        if isinstance(cache, kv_cache.KVCache):
+            cache = memory
+    return x_btd, tuple(memories) if is_per_layer else cache
+
+
+def _select(
+    model: GPTSizes, context: _Context, place: int, index: int | Array
+) -> tuple[Any, ...]:
+    """Returns the arguments of a layer's `Block` that follow the cache.
+
+    `index` is the layer's. If it is traced, `place` is the layer's place in the period.
+    """
+    layers = model.list_layers()
+    ropes = _list_ropes(layers)
+    if isinstance(index, int) or model.period > 1 or len(ropes) == 1:
+        tables = context.tables[ropes.index(layers[place].rope)]
+    else:
+        kind_l = jnp.array([ropes.index(layer.rope) for layer in layers])
+        tables = tuple(
+            x_kbte[kind_l[index]] for x_kbte in _stack_tables(context.tables)
+        )
+    inputs_btlp = context.inputs_btlp
+    return (
+        tables,
+        context.mask_bts,
+        context.positions_bt,
+        context.segments_bt,
+        context.lengths_b,
+        index,
+        None if inputs_btlp is None else inputs_btlp[:, :, index],
+    )
+
+
+def _list_ropes(layers: Sequence[LayerSizes]) -> list[Rope | None]:
+    return list(dict.fromkeys(layer.rope for layer in layers))
+
+
+def _compute_tables(
+    model: GPTSizes, positions_bt: Array
+) -> tuple[rotary.RopeTables | None, ...]:
+    ropes = _list_ropes(model.list_layers())
+    return tuple(rope and rotary.compute_tables(rope, positions_bt) for rope in ropes)
+
+
+def _stack_tables(tables: Sequence[rotary.RopeTables | None]) -> list[Array]:
+    """Stacks the cosines, and the sines; a layer without RoPE turns by the angle 0."""
+    cos, sin = next(pair for pair in tables if pair is not None)
+    identity = jnp.ones_like(cos), jnp.zeros_like(sin)
+    pairs = (pair or identity for pair in tables)
+    return [jnp.stack(parts) for parts in zip(*pairs, strict=True)]
 
 
 def _get_layer_params(params: Mapping[str, Any], layer: int) -> Any:
     """Returns one block's parameters, whether or not the layers are stacked."""
-    if "layers" in params:
-        return jax.tree.map(lambda x: x[layer], params["layers"])
-    return params[f"layer_{layer}"]
+    if "layers" not in params:
+        return params[f"layer_{layer}"]
+    by_place = stacks.split_stacks(params["layers"])
+    index, place = divmod(layer, len(by_place))
+    return jax.tree.map(lambda x: x[index], by_place[place])
 
 
-def _find_positions(segments_bt: Any, length: int) -> Array:
-    """Returns the positions for RoPE, which is relative, so segments need no reset."""
+def _find_positions(model: GPTSizes, segments_bt: Any, length: int) -> Array:
+    """Returns the tokens' positions; plain RoPE is relative, and needs no reset."""
     if isinstance(segments_bt, PrefixTree):
         return jnp.asarray(segments_bt.positions)
-    return jnp.arange(length)[None]
+    indices_1t = jnp.arange(length)[None]
+    grows_queries = any(x.rope and x.rope.query_growth for x in model.blocks)
+    if segments_bt is None or not (grows_queries or model.long_rope):
+        return indices_1t
+    is_first_bt = jnp.diff(segments_bt, axis=1, prepend=-1) != 0
+    return indices_1t - jax.lax.cummax(jnp.where(is_first_bt, indices_1t, 0), 1)
 
 
 def apply_with_routing(
     module: GPT, variables: Mapping[str, Any], tokens_bt: Array, **options: Any
 ) -> tuple[Any, Routing]:
-    """Returns the result of `module.apply`, and the routing of all layers."""
+    """Returns the result of `module.apply`, and the routing of all experts."""
     outputs, written = module.apply(variables, tokens_bt, mutable=ROUTING, **options)
-    by_block: Any = {name: x["mlp"][ROUTING] for name, x in written[ROUTING].items()}
+    is_routing = lambda x: isinstance(x, Routing)  # noqa: E731
+    routing: Any = written[ROUTING]
     if module.model.scan:
-        return outputs, by_block["layers"]
-    layers = [by_block[f"layer_{i}"] for i in range(module.model.layers)]
-    return outputs, jax.tree.map(lambda *x_bn: jnp.stack(x_bn, axis=1), *layers)
+        parts = jax.tree.leaves(routing, is_routing)
+        return outputs, jax.tree.map(lambda *x_bln: jnp.concatenate(x_bln, 1), *parts)
+    by_layer = [routing.get(f"layer_{i}") for i in range(module.model.layers)]
+    parts = jax.tree.leaves(by_layer, is_routing)
+    return outputs, jax.tree.map(lambda *x_bn: jnp.stack(x_bn, axis=1), *parts)
 
 
 def _block_class(model: GPTSizes) -> Any:
@@ -408,7 +355,9 @@ def routed_pipeline_layers(model: GPTSizes) -> Layers:
 
     def before(params: optax.Params, tokens_bt: Array) -> tuple[Array, Routing]:
         x_btd = layers.before(params, tokens_bt)
-        shape = (len(x_btd), model.layers, model.experts)
+        experts = model.list_layers()[0].experts
+        assert experts is not None
+        shape = (len(x_btd), model.layers, experts.count)
         zeros_bln = jnp.zeros_like(x_btd, jnp.float32, shape)
         return x_btd, Routing(zeros_bln, zeros_bln)
 
@@ -444,9 +393,9 @@ def _apply_block(
     **options: Any,
 ) -> Any:
     """Applies one layer of a `scan` model; `options` are those of Flax's `apply`."""
-    tables = rope_tables_by_kind(model, _find_positions(segments_bt, x_btd.shape[1]))
-    rope = _rope_by_layer(tables, model.kinds())(index)
-    args = x_btd, None, rope, None, None, segments_bt, index
+    positions_bt = _find_positions(model, segments_bt, x_btd.shape[1])
+    context = _Context(_compute_tables(model, positions_bt), positions_bt, segments_bt)
+    args = x_btd, None, *_select(model, context, 0, index)
     return _block_class(model)(model).apply({"params": params}, *args, **options)
 
 
@@ -460,23 +409,11 @@ def _add_deepstack(added_nbtd, layer, x_btd):
 
 
 @partial(jax.jit, static_argnums=(0, 1))
-def _apply_cached_block(model, kind, variables, *args):
+def _apply_cached_block(
+    model: GPTSizes, sizes: LayerSizes, params: optax.Params, *args: Any
+) -> Any:
     """Applies a block under `jit`, so that it is traced once for each kind."""
-    return Block(model, kind=kind).apply(variables, *args)
-
-
-def _rope_by_layer(rope, kinds):
-    """Returns a function from a traced layer index to that layer's RoPE tables."""
-    used = sorted({*kinds})
-    if len(used) == 1:
-        return lambda layer: rope[used[0]]
-    cos, sin = next(pair for pair in rope.values() if pair is not None)
-    # A layer without RoPE rotates by the angle 0, so that all tables can be stacked.
-    identity = jnp.ones_like(cos), jnp.zeros_like(sin)
-    tables = [rope[kind] or identity for kind in used]
-    cos_kbte, sin_kbte = (jnp.stack(parts) for parts in zip(*tables, strict=True))
-    kind_l = jnp.array([used.index(kind) for kind in kinds])
-    return lambda layer: (cos_kbte[kind_l[layer]], sin_kbte[kind_l[layer]])
+    return Block(model, sizes=sizes).apply({"params": params}, *args)
 
 
 def compute_logits(
@@ -575,7 +512,8 @@ def init_params(model: GPTSizes, key: chex.PRNGKey) -> dict[str, Any]:
 
 def param_shapes(model: GPTSizes) -> dict[str, Any]:
     """Returns the parameter tree as `ShapeDtypeStruct`s, without allocating it."""
-    stacked = lambda x: jax.ShapeDtypeStruct((model.layers, *x.shape), x.dtype)  # noqa: E731
+    count = model.layers // model.period
+    stacked = lambda x: jax.ShapeDtypeStruct((count, *x.shape), x.dtype)  # noqa: E731
     return _expand_layers(model, nn.unbox(_layer_shapes(model)), stacked)
 
 
@@ -588,53 +526,25 @@ def param_axis_names(model: GPTSizes) -> dict[str, Any]:
 
 @functools.cache
 def _layer_shapes(model: GPTSizes) -> dict[str, Any]:
-    """Returns the boxed parameter shapes of a one-layer version of the model."""
-    one_layer = dataclasses.replace(model, layers=1, scan=False)
-    return jax.eval_shape(partial(_boxed_params, one_layer), jax.random.key(0))
+    """Returns the boxed parameter shapes of the model with its first period alone."""
+    layers = model.layers if model.layer_inputs else model.period
+    shallow = dataclasses.replace(model, layers=layers, scan=False)
+    return jax.eval_shape(partial(_boxed_params, shallow), jax.random.key(0))
 
 
 def _expand_layers(
-    model: GPTSizes, one_layer: Mapping[str, Any], stack: Callable[..., object]
+    model: GPTSizes, shallow: Mapping[str, Any], stack: Callable[..., object]
 ) -> dict[str, Any]:
-    """Expands a one-layer tree to all layers; under `scan`, by `stack` on each leaf."""
-    rest = {name: x for name, x in one_layer.items() if name != "layer_0"}
+    """Repeats a tree's first period; under `scan`, by `stack` on each leaf."""
+    rest = {name: x for name, x in shallow.items() if not name.startswith("layer_")}
+    blocks = [shallow[f"layer_{i}"] for i in range(model.period)]
     if model.scan:
         is_names = lambda x: isinstance(x, tuple)  # noqa: E731
-        layers = jax.tree.map(stack, one_layer["layer_0"], is_leaf=is_names)
-        return rest | {"layers": layers}
-    return rest | {f"layer_{i}": one_layer["layer_0"] for i in range(model.layers)}
+        stacked = jax.tree.map(stack, blocks, is_leaf=is_names)
+        return rest | {"layers": stacks.join_stacks(stacked)}
+    return rest | {f"layer_{i}": blocks[i % model.period] for i in range(model.layers)}
 
 
 def _boxed_params(model, key):
     # No parameter's shape depends on the batch, so a tiny one is enough.
     return GPT(model).init(key, jnp.zeros((1, 2), jnp.int32))["params"]
-
-
-def train_flops_per_token(model: Any, length: int) -> float:
-    """Returns the FLOPs per token of a forward and backward pass, as counted for MFU.
-
-    The formula is 6 N + 12 layers heads head_dim length (Chowdhery et al., "PaLM",
-    appendix B). N counts the matmul parameters active for a token: attention, MLP (for
-    MoE, the router and the selected experts) and output matrix. The second term covers
-    attention over `length` positions or the layer's sliding window, with no discount
-    for the causal mask. Rematerialization is not counted.
-
-    Args:
-        model: a resolved config, or any object with its fields; missing ones default.
-        length: sequence length.
-    """
-    fields = {field.name for field in dataclasses.fields(GPTSizes)}
-    model = GPTSizes(**{k: v for k, v in vars(model).items() if k in fields})
-    assert model.head_dim and model.kv_heads and model.mlp and model.vocab
-    heads = model.heads * model.head_dim
-    attention = 2 * model.width * heads  # q and out
-    attention += 2 * model.width * model.kv_heads * model.head_dim  # k and v
-    mlp = (3 if model.activation in GATED_ACTIVATIONS else 2) * model.width * model.mlp
-    if model.experts:
-        mlp = model.experts_per_token * mlp + model.width * model.experts
-    weights = model.layers * (attention + mlp) + model.vocab * model.width
-    context = {"window": min(model.window or length, length)}
-    positions = sum(context.get(kind, length) for kind in model.kinds())
-    # A multiply-add is 2 FLOPs, and the backward pass costs two forward passes, which
-    # makes 6. Attention has two matmuls, for the scores and the values, which makes 12.
-    return float(6 * weights + 12 * heads * positions)

@@ -3,11 +3,18 @@
 import dataclasses
 from dataclasses import dataclass
 from functools import partial
+from operator import attrgetter
 from typing import Any
 
 from jaxlab.core.model import Model
 from jaxlab.errors import ConfigError
-from jaxlab.models.gpt_sizes import GPTSizes
+from jaxlab.models.gpt_sizes import LAYER_FIELDS, GPTSizes
+from jaxlab.models.layer_sizes import (
+    AttentionSizes,
+    DeltaSizes,
+    LayerSizes,
+    find_kv_source,
+)
 from jaxlab.parallel.mesh_config import MeshShape, check_multiple
 from jaxlab.system.auto import is_auto
 
@@ -22,6 +29,30 @@ class GPT(GPTSizes):
         Raises:
             ConfigError: the sizes are inconsistent, or too small for the vocabulary.
         """
+        model = self._resolve_blocks() if self.blocks else self._resolve_layer_fields()
+        size = self.vocab or -(-vocab // 64) * 64
+        if size < vocab:
+            raise ConfigError(
+                f"model.vocab {size} is smaller than the tokenizer's {vocab}"
+            )
+        return dataclasses.replace(model, vocab=size)
+
+    def _resolve_blocks(self) -> GPT:
+        """Checks `blocks`, and shortens them to their period."""
+        for name in LAYER_FIELDS:
+            if attrgetter(name)(self) != attrgetter(name)(GPT()):
+                raise ConfigError(
+                    f"model.{name} cannot be set, since this model describes each "
+                    "layer by itself (model.blocks); remove that setting"
+                )
+        layers = self.list_layers()
+        for index, layer in enumerate(layers):
+            _check_mixer(layer.mixer, find_kv_source(layers, index), index)
+        periods = (n for n in range(1, self.layers + 1) if self.layers % n == 0)
+        period = next(n for n in periods if layers[:n] * (self.layers // n) == layers)
+        return dataclasses.replace(self, blocks=layers[:period])
+
+    def _resolve_layer_fields(self) -> GPT:
         heads = self.heads
         kv_heads = self.kv_heads or self.heads
         if heads % kv_heads:
@@ -50,14 +81,8 @@ class GPT(GPTSizes):
         is_top1 = bool(self.experts) and self.experts_per_token == 1
         sum_to_one = self.unweighted_top1 if is_top1 else self.experts_sum_to_one
         mlp = self.width * 4 if self.activation == "gelu" else self.width * 8 // 3
-        size = self.vocab or -(-vocab // 64) * 64
-        if size < vocab:
-            raise ConfigError(
-                f"model.vocab {size} is smaller than the tokenizer's {vocab}"
-            )
         return dataclasses.replace(
             self,
-            vocab=size,
             kv_heads=kv_heads,
             head_dim=head_dim,
             mlp=self.mlp or -(-mlp // 64) * 64,
@@ -85,38 +110,47 @@ class GPT(GPTSizes):
 
     def check(self, mesh: MeshShape) -> None:
         """Raises `ConfigError` unless the resolved sizes can be sharded on `mesh`."""
-        for value, name, size, axis in (
-            (self.layers, "model.layers", mesh.stage, "mesh.stage"),
-            (self.width, "model.width", mesh.fsdp, "mesh.fsdp"),
-            (self.heads, "model.heads", mesh.tensor, "mesh.tensor"),
-            (self.kv_heads, "model.kv_heads", mesh.tensor, "mesh.tensor"),
-            (self.mlp, "model.mlp", mesh.tensor, "mesh.tensor"),
-            (self.vocab, "model.vocab", mesh.tensor, "mesh.tensor"),
-        ):
-            check_multiple(value, name, size, axis)
+        if mesh.stage > 1 and (self.period > 1 or self.layer_inputs):
+            raise ConfigError(
+                "mesh.stage needs layers with equal weights and inputs, which this "
+                "model lacks; use --mesh.fsdp"
+            )
+        check_multiple(self.layers, "model.layers", mesh.stage, "mesh.stage")
+        check_multiple(self.width, "model.width", mesh.fsdp, "mesh.fsdp")
+        for layer in self.list_layers()[: self.period]:
+            for name, value in _list_tensor_sizes(layer).items():
+                check_multiple(value, f"model.{name}", mesh.tensor, "mesh.tensor")
+        check_multiple(self.vocab, "model.vocab", mesh.tensor, "mesh.tensor")
 
     def skips_documents(self, device: Any) -> bool:
         """Returns whether a device's attention skips the other rows of a sequence."""
         from jaxlab.models import kernels
 
         may_be_bfloat16 = self.dtype == "bfloat16" or is_auto(self, "dtype")
+        if any(x.attention and x.attention.sinks for x in self.blocks):
+            return False  # they have a dense mask
         softcap = self.scales.attention_cap
         return may_be_bfloat16 and kernels.skips_documents(device, softcap)
 
     def build(self, vocab: int) -> Model:
         """Builds the model's pure functions for a tokenizer's vocabulary size."""
         model = self.resolved(vocab)
-        routed = model._build_functions(routing=True) if model.experts else None
+        routed = model._build_functions(routing=True) if model.has_experts else None
         return model._build_functions(routing=False)._replace(routed=routed)
 
     def _build_functions(self, routing: bool) -> Model:
         """Builds a resolved model; with `routing`, in the form of `Model.routed`."""
-        from jaxlab.models import generate, gpt
+        from jaxlab.models import flops, generate, gpt
 
         model = self
         run = gpt.apply_with_routing if routing else gpt.GPT.apply
 
         def make_manual_apply(devices):
+            if model.blocks or model.layer_inputs:
+                raise ConfigError(
+                    "this model's layers (model.blocks) have no manual collectives; "
+                    "pass --parallel.overlap off"
+                )
             if model.qk_norm and model.qk_norm_over == "heads":
                 raise ConfigError(
                     "model.qk_norm_over heads needs all heads on one device, but "
@@ -151,7 +185,7 @@ class GPT(GPTSizes):
             shapes=gpt.param_shapes(model),
             apply_manual=make_manual_apply,
             generate=partial(generate.generate_tokens, model),
-            flops=lambda length: gpt.train_flops_per_token(model, length),
+            flops=lambda length: flops.train_flops_per_token(model, length),
             lazy=True,
             features=features,
             logits=lambda x_btd, head: gpt.compute_logits(model, x_btd, head),
@@ -160,6 +194,44 @@ class GPT(GPTSizes):
                 partial(gpt.compute_vocab_major_logits, model) if model.tied else None
             ),
         )
+
+
+def _check_mixer(
+    sizes: AttentionSizes | DeltaSizes, kv_source: int | None, index: int
+) -> None:
+    """Raises `ConfigError` if the sizes of a layer's mixer are inconsistent."""
+    if isinstance(sizes, DeltaSizes):
+        problems = {
+            "value heads that are no multiple of its key heads": (
+                sizes.value_heads % sizes.key_heads
+            )
+        }
+    else:
+        dims = sizes.rope.dims if sizes.rope else 0
+        problems = {
+            "heads that are no multiple of its KV heads": sizes.heads % sizes.kv_heads,
+            "RoPE of an odd size, or beyond its heads": dims % 2
+            or dims > sizes.head_dim,
+            "no earlier layer with the keys that it shares": (
+                sizes.shares_kv and kv_source is None
+            ),
+        }
+    for problem, applies in problems.items():
+        if applies:
+            raise ConfigError(f"layer {index} of model.blocks has {problem}")
+
+
+def _list_tensor_sizes(layer: LayerSizes) -> dict[str, int]:
+    """Returns the sizes of a layer that tensor parallelism divides, by their names."""
+    mixer = layer.mixer
+    if isinstance(mixer, DeltaSizes):
+        sizes = {"heads": mixer.value_heads, "kv_heads": mixer.key_heads}
+    else:
+        sizes = {"heads": mixer.heads, "kv_heads": mixer.kv_heads}
+    sizes["mlp"] = layer.feed_forward.width
+    if layer.experts and layer.experts.shared:
+        sizes["shared MLP"] = layer.experts.shared.width
+    return sizes
 
 
 def _shortest_pattern(kinds: tuple[str, ...]) -> tuple:

@@ -1,8 +1,20 @@
 """Hyperparameters of the built-in language model. Imports without JAX."""
 
 from dataclasses import dataclass, field
-from typing import Literal
+from typing import Annotated, Literal
 
+import tyro
+
+from jaxlab.models.layer_sizes import (
+    AttentionSizes,
+    DeltaSizes,
+    ExpertSizes,
+    LayerSizes,
+    LongRope,
+    MLPSizes,
+    Rope,
+    RopeScaling,
+)
 from jaxlab.system.auto import AutoFields, auto
 
 EXECUTION_FIELDS = ("scan", "remat", "dtype")
@@ -21,26 +33,13 @@ ADJUSTABLE_FIELDS = (
     "unweighted_top1",
 )
 """Fields that change what a model computes, but not which weights it has."""
-
-
-@dataclass(frozen=True)
-class RopeScaling:
-    """RoPE scaling for context extension; the defaults are those of Llama 3.1."""
-
-    factor: float = 8.0
-    """context extension factor, relative to original_length"""
-    low_freq_factor: float = 1.0
-    """wavelengths above original_length / this are stretched by `factor`"""
-    high_freq_factor: float = 4.0
-    """wavelengths below original_length / this are unchanged"""
-    original_length: int = 8192
-    """context length of pretraining, in tokens"""
-    kind: Literal["llama3", "yarn", "linear"] = "llama3"
-    """interpolation between stretched and unchanged wavelengths: as in Llama 3 or YaRN;
-    linear stretches all of them (position interpolation)
-    """
-    magnitude: float = 1.0
-    """multiplier of the rotated queries and keys (YaRN's attention factor)"""
+LAYER_FIELDS = (
+    *("heads", "kv_heads", "head_dim", "qk_norm", "qk_norm_over", "biases"),
+    *("rope_theta", "rope_scaling", "window", "pattern", "window_rope_theta"),
+    *("scales.attention", "scales.attention_cap", "mlp", "activation"),
+    *("experts", "experts_per_token", "experts_sum_to_one", "unweighted_top1"),
+)
+"""The fields that describe the layers of a model without `blocks`."""
 
 
 @dataclass(frozen=True)
@@ -142,6 +141,78 @@ class GPTSizes(AutoFields):
     so the router cannot learn; set for such checkpoints, and for models of jaxlab 0.6
     and earlier
     """
+    blocks: Annotated[tuple[LayerSizes, ...], tyro.conf.Suppress] = field(
+        default=(), kw_only=True
+    )
+    """the layers, repeated to the model's depth; empty: as the fields above describe"""
+    layer_inputs: Annotated[int, tyro.conf.Suppress] = field(default=0, kw_only=True)
+    """size of the embedding that each layer has for a token, as in Gemma 4; 0: none"""
+    family: Annotated[str | None, tyro.conf.Suppress] = field(
+        default=None, kw_only=True
+    )
+    """the architecture of transformers that `blocks` came from, and are exported as"""
+
+    @property
+    def period(self) -> int:
+        """The number of layers after which the shapes of the weights repeat."""
+        return len(self.blocks) or 1
+
+    @property
+    def has_experts(self) -> bool:
+        """Whether any layer is a mixture of experts."""
+        return bool(self.experts) or any(layer.experts for layer in self.blocks)
+
+    @property
+    def is_recurrent(self) -> bool:
+        """Whether any layer keeps a state instead of keys and values."""
+        return any(isinstance(layer.mixer, DeltaSizes) for layer in self.blocks)
+
+    @property
+    def long_rope(self) -> LongRope | None:
+        """The RoPE scaling that depends on the length of a row, if a layer has one."""
+        scalings = (layer.rope.scaling for layer in self.blocks if layer.rope)
+        return next((x for x in scalings if isinstance(x, LongRope)), None)
+
+    def list_layers(self) -> tuple[LayerSizes, ...]:
+        """Returns the sizes of every layer of a resolved config."""
+        if self.blocks:
+            return tuple(self.blocks[i % self.period] for i in range(self.layers))
+        feed_forward = self._describe_feed_forward()
+        kinds = self.kinds()
+        by_kind = {
+            x: LayerSizes(self._describe_mixer(x), feed_forward) for x in {*kinds}
+        }
+        return tuple(by_kind[kind] for kind in kinds)
+
+    def _describe_mixer(self, kind: str) -> AttentionSizes:
+        assert self.kv_heads and self.head_dim, "resolve the config first"
+        rope = Rope(self.head_dim, self.rope_theta, self.rope_scaling)
+        if kind == "window" and self.window_rope_theta is not None:
+            rope = Rope(self.head_dim, self.window_rope_theta)
+        return AttentionSizes(
+            heads=self.heads,
+            kv_heads=self.kv_heads,
+            head_dim=self.head_dim,
+            rope=None if kind == "no_rope" else rope,
+            window=self.window if kind == "window" else None,
+            scale=self.scales.attention,
+            softcap=self.scales.attention_cap,
+            qk_norm=self.qk_norm_over if self.qk_norm else None,
+            qkv_bias="qkv" in self.biases,
+            out_bias="out" in self.biases,
+        )
+
+    def _describe_feed_forward(self) -> MLPSizes | ExpertSizes:
+        assert self.mlp, "resolve the config first"
+        if not self.experts:
+            return MLPSizes(self.mlp, self.activation, bias="mlp" in self.biases)
+        return ExpertSizes(
+            count=self.experts,
+            per_token=self.experts_per_token,
+            width=self.mlp,
+            activation=self.activation,
+            sum_to_one=self.experts_sum_to_one,
+        )
 
     def kinds(self) -> tuple[str, ...]:
         """Returns each layer's attention kind, as named in `pattern`."""

@@ -20,6 +20,10 @@ from flax import traverse_util
 Initializer = Callable[..., Any]
 Path = tuple[str, ...]
 
+EMBEDDING_INIT = nn.initializers.normal(0.02)
+"""A tied table is also the output matrix, so a small deviation keeps the first logits
+small."""
+
 
 class _Draw(NamedTuple):
     """A postponed call of an initializer."""

@@ -1,4 +1,4 @@
-"""RMSNorm and linear layers, with support for LoRA and int8 kernels.
+"""RMSNorm and linear layers, with support for LoRA and quantized kernels.
 
 With manual collectives (`by_hand`) they run under `shard_map`, on per-device shards.
 """
@@ -14,7 +14,7 @@ from jax.ad_checkpoint import checkpoint_name
 from jax.typing import DTypeLike
 from jaxtyping import Array
 
-from jaxlab.core.param_types import AdaptedMatrix, Int8
+from jaxlab.core.param_types import NF4, AdaptedMatrix, Int8
 from jaxlab.models import kernels
 from jaxlab.models.initializers import Initializer, fan_in_normal, postpone
 from jaxlab.parallel import collectives
@@ -40,13 +40,16 @@ class RMSNorm(nn.Module):
     """x / rms(x) * scale over the last dimension, in float32 (arXiv 1910.07467)."""
 
     eps: float
+    has_scale: bool = True
 
     @nn.compact
     def __call__(self, x: Array) -> Array:
-        ones = nn.with_logical_partitioning(nn.initializers.ones, (None,))
-        scale: Any = self.param("scale", ones, (x.shape[-1],))
         y = x.astype(jnp.float32)
         y = y * jax.lax.rsqrt(jnp.mean(y * y, axis=-1, keepdims=True) + self.eps)
+        if not self.has_scale:
+            return y.astype(x.dtype)
+        ones = nn.with_logical_partitioning(nn.initializers.ones, (None,))
+        scale: Any = self.param("scale", ones, (x.shape[-1],))
         return (y * scale.reshape(_broadcast_shape(x))).astype(x.dtype)
 
 
@@ -98,13 +101,16 @@ def get_param(
 ) -> Any:
     """Declares a parameter and returns it in `dtype`, all-gathered over `fsdp`.
 
-    With `lazy`, it may be returned as stored (int8, LoRA), for `apply_kernel`.
+    With `lazy`, it may be returned as stored (quantized, LoRA), for `apply_kernel`.
     """
     init = postpone(init, (*module.path, name))
     init = nn.with_logical_partitioning(init, names)
-    if manual:
+    stored = module.get_variable("params", name)
+    if isinstance(getattr(stored, "base", stored), NF4):
+        param: Any = stored  # Flax would reject the shape of its packed values
+    elif manual:
         shard = module.param(name, init, collectives.fsdp_shard_shape(shape, names))
-        param: Any = _gather_param(shard, names, dtype)
+        param = _gather_param(shard, names, dtype)
     else:
         param = module.param(name, init, shape)
     return param if lazy else param.astype(dtype)
@@ -122,7 +128,7 @@ def _gather_param(param: Any, names: tuple[str | None, ...], dtype: DTypeLike) -
         )
         return AdaptedMatrix(_gather_param(param.base, names, dtype), adapter)
     if isinstance(param, Int8):
-        # It is dequantized at once, since `_int8_matmul` would hide its dot_general.
+        # It is dequantized at once, since `_quantized_matmul` hides its dot_general.
         gathered = Int8(gather(param.values, names), gather(param.scale, out_names))
         return gathered.astype(dtype)
     # Casting first halves the bytes that are gathered in bfloat16.
@@ -130,9 +136,9 @@ def _gather_param(param: Any, names: tuple[str | None, ...], dtype: DTypeLike) -
 
 
 def apply_kernel(
-    x: Array, kernel: Array | AdaptedMatrix | Int8, manual: bool = False
+    x: Array, kernel: Array | AdaptedMatrix | Int8 | NF4, manual: bool = False
 ) -> Array:
-    """Computes `x @ kernel` in x's dtype, for a dense, LoRA or int8 kernel."""
+    """Computes `x @ kernel` in x's dtype, for a dense, LoRA or quantized kernel."""
     if isinstance(kernel, AdaptedMatrix):
         # Merging the adapter would need a full-size gradient.
         adapter = kernel.adapter
@@ -142,31 +148,31 @@ def apply_kernel(
         low_rank = apply_kernel(reduced, adapter.b, manual)
         y = apply_kernel(x, kernel.base, manual) + low_rank
         return checkpoint_name(y, ADAPTED_OUTPUT)
-    if isinstance(kernel, Int8):
-        return _int8_matmul(x, kernel)
+    if isinstance(kernel, Int8 | NF4):
+        return _quantized_matmul(x, kernel)
     # `jaxlab.overlap` must find a plain dot_general next to the collectives.
     return kernels.matmul(x, kernel.astype(x.dtype), True if manual else None)
 
 
 @jax.custom_vjp
-def _int8_matmul(x: Array, kernel: Int8) -> Array:
+def _quantized_matmul(x: Array, kernel: Int8 | NF4) -> Array:
     """Computes `x @ kernel`; the backward pass dequantizes again, to save memory."""
     return apply_kernel(x, _dequantize_after(x, kernel))
 
 
-def _int8_matmul_forward(x: Array, kernel: Int8) -> tuple[Array, Int8]:
-    return _int8_matmul(x, kernel), kernel
+def _quantized_matmul_forward(x: Array, kernel: Int8 | NF4) -> tuple[Array, Int8 | NF4]:
+    return _quantized_matmul(x, kernel), kernel
 
 
-def _int8_matmul_backward(kernel: Int8, dy: Array) -> tuple[Array, None]:
-    # An int8 kernel is always frozen, so it gets no gradient.
+def _quantized_matmul_backward(kernel: Int8 | NF4, dy: Array) -> tuple[Array, None]:
+    # A quantized kernel is always frozen, so it gets no gradient.
     return apply_kernel(dy, _dequantize_after(dy, kernel).T), None
 
 
-_int8_matmul.defvjp(_int8_matmul_forward, _int8_matmul_backward)
+_quantized_matmul.defvjp(_quantized_matmul_forward, _quantized_matmul_backward)
 
 
-def _dequantize_after(x: Array, kernel: Int8) -> Array:
+def _dequantize_after(x: Array, kernel: Int8 | NF4) -> Array:
     """Dequantizes only once x is ready, so XLA cannot do all layers up front."""
     if kernels.on_cpu():  # XLA:CPU drops the barrier, but does not fold 0 * x
         kernel = kernel._replace(scale=kernel.scale + 0 * x.ravel()[0])

@@ -25,6 +25,7 @@ from jaxtyping import Array, Float, Int
 from jaxlab.core.model import Routing
 from jaxlab.models.gpt_sizes import GPTSizes
 from jaxlab.models.kernels import grouped_matmul, per_device
+from jaxlab.models.layer_sizes import ExpertSizes
 from jaxlab.models.layers import Linear, get_param
 from jaxlab.parallel.collectives import (
     broadcast_over_batch,
@@ -35,6 +36,8 @@ from jaxlab.parallel.mesh import constrain, count_shards, lookup_aborts_partitio
 
 GATED_ACTIVATIONS = {"swiglu": nn.silu, "geglu": nn.gelu}
 """The gate function of each gated activation."""
+GELU_SLOPE = 1.702
+"""x sigmoid(this x) approximates GELU."""
 BLOCKS_PER_EXPERT = 4
 """The blocks that an expert fills under balanced routing. More would need less padding,
 but each gathers a copy of the expert's matrices."""
@@ -46,23 +49,22 @@ class Experts(nn.Module):
     """An MoE layer: the router-weighted sum of each token's top-k expert MLPs."""
 
     model: GPTSizes
+    sizes: ExpertSizes
     by_hand: bool = False
 
     @nn.compact
-    def __call__(self, x_btd: Float[Array, "b t d"]) -> Float[Array, "b t d"]:
+    def __call__(
+        self,
+        x_btd: Float[Array, "b t d"],
+        router_input_btd: Float[Array, "b t d"] | None = None,
+    ) -> Float[Array, "b t d"]:
         c = self.model
-        hidden = self.model.mlp
-        assert hidden, "resolve the config first"
+        sizes = self.sizes
+        hidden = sizes.width
         x_btd = gather_sequence(x_btd, self.by_hand)
-        names = ("embed", "expert")
-        router = Linear(c.experts, names, by_hand=self.by_hand, name="router")
-        prob_btn = jax.nn.softmax(router(x_btd).astype(jnp.float32))
-        prob_btk, choice_btk = jax.lax.top_k(prob_btn, c.experts_per_token)
-        if c.experts_sum_to_one:
-            prob_btk /= prob_btk.sum(-1, keepdims=True)
-        if self.is_mutable_collection(ROUTING) and not self.is_initializing():
-            load_bn = jax.nn.one_hot(choice_btk, c.experts).mean((1, 2))
-            self.put_variable(ROUTING, ROUTING, Routing(load_bn, prob_btn.mean(1)))
+        prob_btk, choice_btk = self._route(
+            x_btd if router_input_btd is None else router_input_btd
+        )
 
         # Each device sorts its own tokens and combines its partial expert outputs
         # before any communication.
@@ -72,8 +74,8 @@ class Experts(nn.Module):
             mlp_shards = count_shards("mlp", hidden)
 
         def matrix(name, *names, scale=1.0):
-            sizes = {"embed": c.width, "mlp": hidden}
-            shape = (c.experts, *(sizes[name] for name in names))
+            lengths = {"embed": c.width, "mlp": hidden}
+            shape = (sizes.count, *(lengths[name] for name in names))
             init = nn.initializers.variance_scaling(
                 scale, "fan_in", "truncated_normal", batch_axis=0
             )
@@ -85,6 +87,19 @@ class Experts(nn.Module):
             split = (*shape[:axis], mlp_shards, -1, *shape[axis + 1 :])
             shards = jnp.moveaxis(kernel.reshape(split), axis, 0)
             return constrain(shards, "mlp", None, None, None)
+
+        def get_bias(name: str, length: int, axis: str) -> Array:
+            zeros = nn.initializers.zeros
+            shape = (sizes.count, length)
+            return get_param(self, name, zeros, shape, (None, axis), x_btd.dtype)
+
+        def shard_bias(name: str) -> Array:
+            bias_npf = get_bias(name, hidden, "mlp").reshape(
+                sizes.count, mlp_shards, -1
+            )
+            return constrain(
+                bias_npf.swapaxes(0, 1)[:, :, None], "mlp", None, None, None
+            )
 
         matrices = (
             matrix("gate", "embed", "mlp"),
@@ -102,10 +117,47 @@ class Experts(nn.Module):
         kernel = None
         if not self.is_initializing():
             kernel = grouped_matmul.find_kernel(choice_gmk[0].size, shards, is_even)
-        apply_experts = partial(_apply_experts, GATED_ACTIVATIONS[c.activation], kernel)
+        if sizes.bias:
+            matrices += (shard_bias("gate_bias"), shard_bias("up_bias"))
+        apply_experts = partial(_apply_experts, partial(_activate, sizes), kernel)
         map_shards = _vmap_over_shards if kernel is None else _map_over_devices
         y_gpmd = map_shards(apply_experts, matrices, x_gpmd, choice_gmk, prob_gmk)
-        return scatter_sequence(y_gpmd.sum(1).reshape(x_btd.shape), self.by_hand)
+        y_btd = y_gpmd.sum(1).reshape(x_btd.shape)
+        if sizes.bias:
+            one_hot_btkn = jax.nn.one_hot(choice_btk, sizes.count)
+            weight_btn = (one_hot_btkn * prob_btk[..., None]).sum(2).astype(y_btd.dtype)
+            y_btd += weight_btn @ get_bias("down_bias", c.width, "embed")
+        return scatter_sequence(y_btd, self.by_hand)
+
+    @nn.nowrap
+    def _route(self, x_btd: Array) -> tuple[Array, Array]:
+        """Returns the weights and the indices of each token's experts."""
+        sizes = self.sizes
+        options = {"by_hand": self.by_hand, "bias": sizes.bias}
+        router = Linear(sizes.count, ("embed", "expert"), **options, name="router")
+        prob_btn = jax.nn.softmax(router(x_btd).astype(jnp.float32))
+        prob_btk, choice_btk = jax.lax.top_k(prob_btn, sizes.per_token)
+        if sizes.sum_to_one:
+            prob_btk /= prob_btk.sum(-1, keepdims=True)
+        if sizes.normalized:
+            ones = nn.initializers.ones
+            scale_n = get_param(
+                self, "scale", ones, (sizes.count,), (None,), jnp.float32
+            )
+            prob_btk *= scale_n[choice_btk]
+        if self.is_mutable_collection(ROUTING) and not self.is_initializing():
+            load_bn = jax.nn.one_hot(choice_btk, sizes.count).mean((1, 2))
+            self.put_variable(ROUTING, ROUTING, Routing(load_bn, prob_btn.mean(1)))
+        return prob_btk, choice_btk
+
+
+def _activate(sizes: ExpertSizes, gate: Array, up: Array) -> Array:
+    """Returns the hidden values of the experts."""
+    if sizes.limit is None:
+        return GATED_ACTIVATIONS[sizes.activation](gate) * up
+    gate = jnp.minimum(gate, sizes.limit)
+    up = jnp.clip(up, -sizes.limit, sizes.limit)
+    return gate * nn.sigmoid(GELU_SLOPE * gate) * (up + 1)
 
 
 def _vmap_over_shards(
@@ -154,7 +206,7 @@ def _map_over_devices(
 
 
 def _apply_experts(
-    activation: Callable[[Array], Array],
+    activate: Callable[[Array, Array], Array],
     kernel: grouped_matmul.GroupedMatmul | None,
     matrices: Sequence[Array],
     x_md: Array,
@@ -163,9 +215,10 @@ def _apply_experts(
 ) -> Array:
     """Dispatches tokens to their experts and combines the outputs.
 
-    Without a `kernel`, the rows are multiplied in padded blocks.
+    Without a `kernel`, the rows are multiplied in padded blocks. The three
+    `matrices` may be followed by the biases of the first two, as [n, 1, f].
     """
-    gate_ndf, up_ndf, down_nfd = matrices
+    gate_ndf, up_ndf, down_nfd, *biases = matrices
     choice_r = choice_mk.reshape(-1)
     if kernel is None:
         blocks = sort_into_blocks(choice_r, len(gate_ndf))
@@ -179,8 +232,10 @@ def _apply_experts(
         multiply = partial(kernel, sizes_n=sizes_n)
     x_rd = jnp.repeat(x_md, choice_mk.shape[1], axis=0)
     x_qd = _permute_rows(x_rd, row_q, slot_r)
-    h_qf = activation(multiply(x_qd, gate_ndf)) * multiply(x_qd, up_ndf)
-    y_rd = _permute_rows(multiply(h_qf, down_nfd), slot_r, row_q)
+    hidden = [multiply(x_qd, gate_ndf), multiply(x_qd, up_ndf)]
+    for i, bias_n1f in enumerate(biases):
+        hidden[i] += bias_n1f[choice_r.at[row_q].get(mode="clip"), 0]
+    y_rd = _permute_rows(multiply(activate(*hidden), down_nfd), slot_r, row_q)
     y_mkd = y_rd.reshape(*choice_mk.shape, -1) * prob_mk[..., None]
     return y_mkd.sum(1).astype(x_md.dtype)
 

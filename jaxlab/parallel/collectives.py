@@ -192,7 +192,7 @@ def all_reduce_sums(
 
 def param_specs(names: chex.ArrayTree) -> chex.ArrayTree:
     """Returns a PartitionSpec for each weight, from its logical axis names."""
-    # The names of an int8 weight are a named tuple of two such tuples.
+    # The names of a quantized weight are a named tuple of two such tuples.
     return jax.tree.map(partition_spec, names, is_leaf=lambda n: type(n) is tuple)
 
 

@@ -136,6 +136,7 @@ def assemble_program(plan: StatePlan, best: str = "off") -> Program:
     has_frozen = plan.replica_shapes.frozen is not None
     parallel = run.parallel.resolve(model, mesh, run.seq_len, has_frozen, best)
     checks.check_dropout(run, parallel, mesh.shape["tensor"])
+    checks.check_nf4(run, parallel, mesh.shape["tensor"])
     repeatable = deterministic_options(mesh) if run.deterministic else {}
     step, overlap_report = _build_step(plan, parallel, repeatable)
     tokens = micro_batch_tokens(run, mesh)

@@ -1,10 +1,9 @@
 """Converts a train state between stacked (`model.scan`) and separate layers.
 
-A GPT's weights have either the key "layers", or "layer_0", "layer_1" and so on. The
-moving average and the optimizer's state have trees like the weights.
+`core.stacks` describes both forms of a GPT's weights. The moving average and the
+optimizer's state have trees like the weights.
 """
 
-import re
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
@@ -13,25 +12,36 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import NamedSharding, PartitionSpec
 
+from jaxlab import config
+from jaxlab.core import stacks
 from jaxlab.core.state import State, with_frozen
 from jaxlab.errors import UserError
 
 Read = Callable[..., tuple[State, int] | None]
 
 
-def rename_leaves(names: Iterable[str], layers: int, scan: bool) -> set[str]:
-    """Returns the names that a state's leaves have with or without `scan`."""
-    keys = ["layers"] if scan else [f"layer_{i}" for i in range(layers)]
-    pattern = re.compile(r"/layer(s|_\d+)/")
-    return {pattern.sub(f"/{key}/", name) for name in names for key in keys}
+def rename_leaves(names: Iterable[str], model: config.GPT) -> set[str]:
+    """Returns the names that a state's leaves have with the model's `scan`."""
+    renamed = set()
+    for name in names:
+        prefix, found, rest = name.partition("/layer")
+        weight = f"layer{rest}"
+        if not found:
+            renamed.add(name)
+        elif model.scan:
+            renamed.add(f"{prefix}/{stacks.stack_name(weight, model.period)[0]}")
+        else:
+            separate = stacks.unstack_name(weight, model.layers, model.period)
+            renamed.update(f"{prefix}/{x}" for x in separate)
+    return renamed
 
 
-def adapt_reader(read: Read, layers: int, has_replicas: bool) -> Read:
+def adapt_reader(read: Read, model: config.GPT, has_replicas: bool) -> Read:
     """Wraps `read` for a checkpoint whose `model.scan` differs from the run's.
 
     The new reader reads the layers as they are stored, stacked or separate, and
-    converts them to the form of its target. `layers` is the number of layers, and
-    `has_replicas` is whether the state has a leading replica axis.
+    converts them to the form of its target. `has_replicas` is whether the state has a
+    leading replica axis.
     """
 
     def read_adapted(target: State, **options: Any) -> tuple[State, int] | None:
@@ -42,12 +52,12 @@ def adapt_reader(read: Read, layers: int, has_replicas: bool) -> Read:
             frozen = _map_weights(partial(function, 0), *(x.frozen for x in states))
             return with_frozen(converted, frozen)
 
-        stored = convert(partial(_restack_shapes, layers), target)
+        stored = convert(partial(_restack_shapes, model), target)
         restored = read(_fit_steering(stored, lambda shape: shape), **options)
         if restored is None:
             return None
         state, step = restored
-        state = convert(partial(_restack_arrays, layers), state, target)
+        state = convert(partial(_restack_arrays, model), state, target)
         return _fit_steering(state, _make_zeros), step
 
     return read_adapted
@@ -91,8 +101,12 @@ def _map_weights(function: Callable[..., Any], *trees: Any) -> Any:
     )
 
 
-def _restack_shapes(layers: int, axis: int, weights: dict[str, Any]) -> dict[str, Any]:
+def _restack_shapes(
+    model: config.GPT, axis: int, weights: dict[str, Any]
+) -> dict[str, Any]:
     """Returns the shapes and shardings of weights in the other form."""
+    period = model.period
+    layers = model.layers // period
     is_stacked = "layers" in weights
 
     def restack(x: Any) -> jax.ShapeDtypeStruct:
@@ -112,20 +126,23 @@ def _restack_shapes(layers: int, axis: int, weights: dict[str, Any]) -> dict[str
         return jax.ShapeDtypeStruct(tuple(shape), x.dtype, sharding=sharding)
 
     if is_stacked:
-        layer = jax.tree.map(restack, weights["layers"])
-        return _omit_layers(weights) | {f"layer_{i}": layer for i in range(layers)}
-    return _omit_layers(weights) | {"layers": jax.tree.map(restack, weights["layer_0"])}
+        blocks = jax.tree.map(restack, stacks.split_stacks(weights["layers"]))
+        separate = {f"layer_{i}": blocks[i % period] for i in range(model.layers)}
+        return _omit_layers(weights) | separate
+    blocks = jax.tree.map(restack, [weights[f"layer_{i}"] for i in range(period)])
+    return _omit_layers(weights) | {"layers": stacks.join_stacks(blocks)}
 
 
 def _restack_arrays(
-    layers: int, axis: int, weights: dict[str, Any], target: dict[str, Any]
+    model: config.GPT, axis: int, weights: dict[str, Any], target: dict[str, Any]
 ) -> dict[str, Any]:
     """Stacks or unstacks the layers of `weights`, so that they are like `target`.
 
     `axis` is the position of the layer axis in a stacked array. One weight is converted
     at a time, and its old arrays are deleted, so the state is never in memory twice.
     """
-    keys = [f"layer_{i}" for i in range(layers)]
+    keys = [f"layer_{i}" for i in range(model.layers)]
+    keys_by_place = [keys[place :: model.period] for place in range(model.period)]
 
     def convert(function: Callable[..., Any], x: Any, sharding: Any) -> Any:
         # The deletion must wait, and so does the next weight's collective.
@@ -136,21 +153,30 @@ def _restack_arrays(
             array.delete()
         return result
 
-    if "layers" in target:
-        stacked = jax.tree.map(
+    def stack(like: Any, keys: list[str]) -> Any:
+        return jax.tree.map(
             lambda like, *x: convert(jnp.stack, x, like.sharding),
-            target["layers"],
+            like,
             *(weights[key] for key in keys),
         )
-        return _omit_layers(weights) | {"layers": stacked}
-    stacks, structure = jax.tree.flatten(weights["layers"])
-    shardings = [x.sharding for x in jax.tree.leaves(target["layer_0"])]
-    parts = [
-        convert(jnp.unstack, *pair) for pair in zip(stacks, shardings, strict=True)
-    ]
-    return _omit_layers(weights) | {
-        key: structure.unflatten(x[i] for x in parts) for i, key in enumerate(keys)
-    }
+
+    def unstack(stacked: Any, keys: list[str]) -> dict[str, Any]:
+        arrays, structure = jax.tree.flatten(stacked)
+        shardings = [x.sharding for x in jax.tree.leaves(target[keys[0]])]
+        parts = list(map(partial(convert, jnp.unstack), arrays, shardings, strict=True))
+        return {
+            key: structure.unflatten(x[i] for x in parts) for i, key in enumerate(keys)
+        }
+
+    result = _omit_layers(weights)
+    if "layers" in target:
+        likes = stacks.split_stacks(target["layers"])
+        blocks = map(stack, likes, keys_by_place, strict=True)
+        return result | {"layers": stacks.join_stacks(list(blocks))}
+    stacked = stacks.split_stacks(weights["layers"])
+    for layers in map(unstack, stacked, keys_by_place, strict=True):
+        result |= layers
+    return result
 
 
 def _omit_layers(weights: dict[str, Any]) -> dict[str, Any]:

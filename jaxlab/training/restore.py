@@ -135,8 +135,8 @@ def restore_state(
         model = program.run.model
         if isinstance(model, config.GPT) and model.scan != stored_model["scan"]:
             has_replicas = saved.get("replicas") is not None
-            read = restack.adapt_reader(read, model.layers, has_replicas)
-            leaves = restack.rename_leaves(leaves, model.layers, model.scan)
+            read = restack.adapt_reader(read, model, has_replicas)
+            leaves = restack.rename_leaves(leaves, model)
         layout = warm_start.parse_layout(leaves, saved.get("replicas"))
         try:
             restored = _read_converted(read, program, layout, log)
@@ -252,18 +252,18 @@ def initial_state(program: Program) -> State:
 def _start_from_adapter(program: Program, weights: chex.ArrayTree) -> State:
     """Does what `program.from_params` does, with `init.adapter` inserted."""
     run = program.run
-    assert isinstance(run.model, config.GPT)
-    layers = run.model.layers
+    model = run.model
+    assert isinstance(model, config.GPT)
     if (source := adapters.parse_run(run.init.adapter or "")) is None:
         updates = adapters.load_peft_adapter(run)
     else:
         restored = _read_run(program, source, RestoredWeights.list_trainable, False)
-        updates = adapters.unscan_weights(jax.device_get(restored), layers)
+        updates = adapters.unscan_weights(jax.device_get(restored), model)
 
     def build(weights: chex.ArrayTree, updates: dict[str, Any]) -> State:
         key = jax.random.fold_in(jax.random.key(run.seed), 1)
         params, frozen = lora.split_params(program.tuning, weights, key)
-        params = adapters.insert_adapter(program.tuning, params, updates, layers)
+        params = adapters.insert_adapter(program.tuning, params, updates, model)
         state = init_state(params, program.strategy.tx, run.ema is not None, frozen)
         return program.strategy.replicate(state)
 

@@ -24,6 +24,7 @@ from jaxlab.checkpoint import layout, records
 from jaxlab.checkpoint.manager import read_latest
 from jaxlab.checkpoint.records import BEST_METRIC
 from jaxlab.config_json import to_json
+from jaxlab.core import stacks
 from jaxlab.core.lora import weight_name
 from jaxlab.data.tokenizer import byte_tokenizer, load_tokenizer
 from jaxlab.errors import ConfigError, UserError
@@ -243,13 +244,15 @@ def fit_weights(
 
     def fit(path: Any, shape: Any) -> object:
         name = weight_name(path)
-        first, _, rest = name.partition("/")
         if name in named:
             x = named[name]
-        elif first == "layers":
-            x = jnp.stack([named[f"layer_{i}/{rest}"] for i in range(shape.shape[0])])
+        elif stacks.STACKED.fullmatch(name):
+            period = _find_period(shapes)
+            names = stacks.unstack_name(name, shape.shape[0] * period, period)
+            x = jnp.stack([named[name] for name in names])
         else:
-            x = named[f"layers/{rest}"][int(first.removeprefix("layer_"))]
+            stacked, index = stacks.stack_name(name, _find_period(weights))
+            x = named[stacked][index]
         for axis, (size, wanted) in enumerate(zip(x.shape, shape.shape, strict=True)):
             if size < wanted:  # added tokens start as the mean token
                 mean = jnp.mean(x, axis, keepdims=True)
@@ -259,3 +262,7 @@ def fit_weights(
         return x if keep is None else keep(path, x)
 
     return jax.tree.map_with_path(fit, shapes)
+
+
+def _find_period(stacked: Any) -> int:
+    return len(stacks.split_stacks(stacked["layers"]))

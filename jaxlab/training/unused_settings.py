@@ -14,7 +14,7 @@ def find_unused_settings(run: config.Run, has_pairs: bool = False) -> Iterator[s
     is_gpt = isinstance(model, config.GPT)
     if not (is_gpt and run.init.path):
         yield from _report(run, "", "model_overrides", "--init.path and a GPT")
-    if not (is_gpt and model.experts):
+    if not (is_gpt and model.has_experts):
         yield from _report(run, "", "balance_loss", "--model.experts")
     if not has_pairs:
         yield from _report(run, "", "dpo_beta", "preference pairs in --data.corpus")

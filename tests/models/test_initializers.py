@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from jaxlab import config
-from jaxlab.models import gpt
+from jaxlab.models import block, gpt
 from jaxlab.models.layers import Linear
 from tests.models.support.gpt import SMALL
 
@@ -58,14 +58,14 @@ def test_weights_are_those_of_flax_without_jit():
 
 @pytest.mark.slow
 def test_edited_model_keeps_its_own_initializers(monkeypatch):
-    class EditedMLP(gpt.MLP):
+    class EditedMLP(block.MLP):
         @nn.compact
         def __call__(self, x):
             depth = int(self.path[0].removeprefix("layer_"))
             gain = self.param("gain", nn.initializers.normal(1.0), ())
             return gain * Linear(x.shape[-1], ("embed", "mlp"), 1 / (depth + 1))(x)
 
-    monkeypatch.setattr(gpt, "MLP", EditedMLP)
+    monkeypatch.setattr(block, "MLP", EditedMLP)
     assert_same_weights(resolve(layers=2))
 
 

@@ -12,7 +12,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 
 from jaxlab import config
 from jaxlab.errors import ConfigError
-from jaxlab.models import gpt
+from jaxlab.models import gpt, train_flops_per_token
 from jaxlab.models.kernels import grouped_matmul
 from jaxlab.models.moe import Experts, _apply_experts, sort_into_blocks
 from jaxlab.parallel.host_batch import batch_sharding
@@ -142,7 +142,8 @@ def test_selected_matmul_matches_float32_experts(width, tokens):
 
     @jax.jit
     def differentiate(params, x):
-        y, vjp = jax.vjp(lambda p, x: Experts(model).apply({"params": p}, x), params, x)
+        experts = Experts(model, model.list_layers()[0].experts)
+        y, vjp = jax.vjp(lambda p, x: experts.apply({"params": p}, x), params, x)
         return y, vjp(jnp.ones_like(y))
 
     with jax.set_mesh(mesh_of(data=jax.device_count())):
@@ -193,7 +194,7 @@ def test_routed_values_and_gradients_equal_those_of_dense_experts(kernel):
 def test_flops_count_only_active_experts():
     model = config.resolve_model(MIXTURE, 64)
     dense = dataclasses.replace(model, experts=0)
-    flops = [gpt.train_flops_per_token(m, 16) for m in (model, dense)]
+    flops = [train_flops_per_token(m, 16) for m in (model, dense)]
     assert flops[0] - flops[1] == 6 * (3 * 32 * 64 + 32 * 6)
 
 

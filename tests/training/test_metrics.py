@@ -22,7 +22,7 @@ from tensorboard.plugins.hparams import plugin_data_pb2
 
 from jaxlab import storage
 from jaxlab.errors import UserError
-from jaxlab.models import gpt
+from jaxlab.models import train_flops_per_token
 from jaxlab.storage import append
 from jaxlab.system import device_specs
 from jaxlab.training import throughput
@@ -334,7 +334,7 @@ def test_train_flops_match_xla_cost_analysis(activation):
         vocab=vocab, layers=1, width=d, heads=h, kv_heads=kv, head_dim=k, mlp=mlp,
         activation=activation,
     )  # fmt: skip
-    expected = t * gpt.train_flops_per_token(model, t)
+    expected = t * train_flops_per_token(model, t)
     # XLA counts the few elementwise operations too.
     assert expected <= counted < 1.005 * expected
 
@@ -346,7 +346,7 @@ def test_train_flops_match_the_formula():
         activation="swiglu",
     )  # fmt: skip
     expected = 6 * (2 * (256 + 480) + 400) + 12 * 2 * 2 * 4 * 6
-    assert gpt.train_flops_per_token(model, 6) == expected
+    assert train_flops_per_token(model, 6) == expected
 
 
 def download(url, folder):

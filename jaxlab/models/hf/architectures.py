@@ -1,4 +1,7 @@
-"""The `transformers` architectures that map onto the built-in language model."""
+"""The `transformers` architectures that the fields of `GPT` describe.
+
+Those whose layers need `GPT.blocks` are in `families`.
+"""
 
 from typing import Any, NamedTuple
 
@@ -130,6 +133,11 @@ ARCHITECTURES = {
 }
 # Multimodal models: the architecture of the language model and text_config's defaults.
 MULTIMODAL_TEXT_DEFAULTS: dict[str, dict[str, Any]] = {
+    "Qwen3_5ForConditionalGeneration": {"architectures": ["Qwen3_5ForCausalLM"]},
+    "Qwen3_5MoeForConditionalGeneration": {"architectures": ["Qwen3_5MoeForCausalLM"]},
+    "Gemma4ForConditionalGeneration": {"architectures": ["Gemma4ForCausalLM"]},
+    # Its `model_type` says whether it is Mistral or Ministral 3.
+    "Mistral3ForConditionalGeneration": {"architectures": [], "model_type": "mistral"},
     "Gemma3ForConditionalGeneration": {
         "architectures": ["Gemma3ForCausalLM"],
         "max_position_embeddings": 131072,

@@ -12,7 +12,6 @@ from typing import Any
 import jax.numpy as jnp
 import numpy as np
 import optax
-from jax.tree_util import KeyPath
 
 from jaxlab.data import hub
 from jaxlab.data.tokenizer import (
@@ -24,12 +23,10 @@ from jaxlab.data.tokenizer import (
 from jaxlab.errors import UserError
 from jaxlab.models.gpt_config import GPT
 from jaxlab.models.hf.config import read_json_object, read_optional_json
-from jaxlab.models.hf.export import LazyTensor, write_json, write_safetensors
+from jaxlab.models.hf.export import list_model_tensors, write_json, write_safetensors
 from jaxlab.models.hf.loader import open_tensors
-from jaxlab.models.hf.tensor_files import FLOAT_DTYPES, StoredTensor
+from jaxlab.models.hf.tensor_files import FLOAT_DTYPES, LazyTensor, StoredTensor
 from jaxlab.models.hf.weight_map import (
-    TensorMapping,
-    get_tensor_mapping,
     text_tensor_name,
 )
 from jaxlab.storage import AnyPath
@@ -140,19 +137,20 @@ def write_multimodal(
     """
     stored = open_tensors(base, lambda name: name)
     names = {text_tensor_name(name): name for name in stored}
-
-    def mapping_fn(path: KeyPath) -> TensorMapping:
-        mapping = get_tensor_mapping(path, model)
-        renamed = np.vectorize(names.__getitem__, [object])(mapping.names)
-        return mapping._replace(names=np.array(renamed, object))
-
+    prefix = names["model.embed_tokens.weight"].removesuffix("embed_tokens.weight")
+    language = [
+        (names.get(name) or name.replace("model.", prefix, 1), shape, fetch)
+        for name, shape, fetch in list_model_tensors(model, params, dtype)
+    ]
     vision = _list_vision_tensors(stored, dtype)
-    write_safetensors(target, params, mapping_fn, dtype, max_shard_size, vision)
+    write_safetensors(target, [*language, *vision], dtype, max_shard_size)
 
     config = read_json_object(base / "config.json")
+    config.pop("quantization_config", None)
     text = config.get("text_config") or config
     text |= {"vocab_size": model.vocab, "max_position_embeddings": context}
     changes = {"vocab_size": model.vocab, "dtype": dtype, "torch_dtype": dtype}
+    changes["vocab_size_per_layer_input"] = model.vocab
     for section in config, text, config.get("vision_config") or {}:
         section |= {name: x for name, x in changes.items() if name in section}
     write_json(target / "config.json", config)
@@ -164,7 +162,7 @@ def _list_vision_tensors(
     """Yields the weights outside the language model; integer buffers are no weights."""
 
     def fetch(tensor: StoredTensor, shape: tuple[int, ...]) -> np.ndarray:
-        values = tensor._replace(shape=[1, *shape]).values()
+        values = tensor._replace(shape=tensor.shape or [1]).values()
         return values.reshape(shape).astype(jnp.dtype(dtype))
 
     for name, tensor in stored.items():

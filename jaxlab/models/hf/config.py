@@ -2,12 +2,13 @@
 
 Unsupported features raise an error that names them; none is silently ignored. RoPE
 settings are read from `rope_parameters` (transformers 5) or from `rope_theta` and
-`rope_scaling`, and written in the latter form, which all versions read.
+`rope_scaling`. Those of `ARCHITECTURES` are written in the latter form, which all
+versions read. Each of `FAMILIES` converts its own fields.
 """
 
+import dataclasses
 import json
-import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -16,8 +17,22 @@ from jaxlab.data import hub
 from jaxlab.data.tokenizer import Tokenizer, load_tokenizer, parse_tokenizer_json
 from jaxlab.errors import ConfigError, UserError
 from jaxlab.models.gpt_config import GPT
-from jaxlab.models.gpt_sizes import EXECUTION_FIELDS, RopeScaling, Scales
-from jaxlab.models.hf.architectures import ARCHITECTURES, MULTIMODAL_TEXT_DEFAULTS
+from jaxlab.models.gpt_sizes import EXECUTION_FIELDS, Scales
+from jaxlab.models.hf.architectures import (
+    ARCHITECTURES,
+    MULTIMODAL_TEXT_DEFAULTS,
+    Architecture,
+)
+from jaxlab.models.hf.families import FAMILIES
+from jaxlab.models.hf.fields import (
+    Fields,
+    read_float,
+    read_integer,
+    read_section,
+    unsupported,
+)
+from jaxlab.models.hf.quantized import check_quantization
+from jaxlab.models.hf.rope_config import read_scaling, write_scaling
 from jaxlab.storage import AnyPath
 
 # The only supported value of each field, unless the architecture declares the field.
@@ -28,7 +43,6 @@ _FIXED_FIELDS = {
     "sliding_window": None,
     "partial_rotary_factor": 1.0,
     "use_bidirectional_attention": False,
-    "quantization_config": None,
     "decoder_sparse_step": 1,
     "mlp_only_layers": [],
 }
@@ -72,7 +86,9 @@ def load_config(folder: str | AnyPath) -> GPT:
         UserError: the file is missing or invalid, or uses an unsupported feature.
     """
     path = find_config(folder)
-    return from_hf_config(get_text_config(read_json_object(path), path), path)
+    values = read_json_object(path)
+    check_quantization(Fields(values, path))
+    return from_hf_config(get_text_config(values, path), path)
 
 
 def get_text_config(values: dict, path: AnyPath) -> dict[str, Any]:
@@ -93,17 +109,23 @@ def get_text_config(values: dict, path: AnyPath) -> dict[str, Any]:
     return defaults | text_config | tied | {"architectures": defaults["architectures"]}
 
 
-def read_section(values: dict, path: AnyPath, field: str) -> dict[str, Any]:
-    """Returns a nested object of config.json, or raises `UserError`."""
-    section = values.get(field)
-    if not isinstance(section, dict):
-        raise UserError(f"{path}: {field} is {format_value(section)}, not an object")
-    return section
-
-
 def from_hf_config(values: dict, path: AnyPath) -> GPT:
     """Converts the contents of a config.json to a resolved `GPT` config."""
-    architecture = ARCHITECTURES[_find_architecture(values, path)]
+    name = _find_architecture(values, path)
+    try:
+        if family := FAMILIES.get(name):
+            given = {field: x for field, x in values.items() if x is not None}
+            model = family.read(Fields(family.fields | given, path))
+            model = dataclasses.replace(model, family=name)
+        else:
+            model = _read_layer_fields(ARCHITECTURES[name], values, path)
+        return model.resolved(vocab=0)
+    except ConfigError as error:
+        raise UserError(f"{path}: {error}") from None
+
+
+def _read_layer_fields(architecture: Architecture, values: dict, path: AnyPath) -> GPT:
+    """Converts the config of an architecture that `GPT`'s own fields describe."""
     values = architecture.fields | values
     extra = {field: values[field] for field in architecture.fields}
     for field, supported in _FIXED_FIELDS.items():
@@ -117,11 +139,6 @@ def from_hf_config(values: dict, path: AnyPath) -> GPT:
     activation = _ACTIVATIONS.get(values.get(field) or "silu")
     if activation is None:
         raise unsupported(path, field, values[field])
-    tied = values.get("tie_word_embeddings") or False
-    if not isinstance(tied, bool):
-        raise UserError(
-            f"{path}: tie_word_embeddings is {format_value(tied)}, not a boolean"
-        )
     hidden = "moe_intermediate_size"
     biases = ("qkv", "out") if extra.get("attention_bias") else ()
     biases += ("mlp",) if extra.get("mlp_bias") else ()
@@ -134,7 +151,7 @@ def from_hf_config(values: dict, path: AnyPath) -> GPT:
         head_dim=integer("head_dim", width // heads),
         mlp=integer(hidden if hidden in extra else "intermediate_size"),
         activation=activation,
-        tied=tied,
+        tied=Fields(values, path).flag("tie_word_embeddings"),
         norm_eps=number("rms_norm_eps", 1e-6),
         biases=biases,
         scales=_parse_scales(extra, path, width),
@@ -142,24 +159,22 @@ def from_hf_config(values: dict, path: AnyPath) -> GPT:
         **_parse_experts(extra, path),
         **_parse_attention(extra, values, path, integer("num_hidden_layers")),
     )
-    try:
-        return GPT(**fields | architecture.model).resolved(integer("vocab_size"))
-    except ConfigError as error:
-        raise UserError(f"{path}: {error}") from None
+    return GPT(**fields | architecture.model)
 
 
 def _find_architecture(values: dict, path: AnyPath) -> str:
-    by_type = {arch.fields["model_type"]: name for name, arch in ARCHITECTURES.items()}
+    known = ARCHITECTURES | FAMILIES
+    by_type = {arch.fields["model_type"]: name for name, arch in known.items()}
     kind = str(values.get("model_type"))
     names = values.get("architectures")
     if not isinstance(names, list) or not names:
         names = [by_type.get(kind, kind)]
     name = str(names[0])
-    if name not in ARCHITECTURES:
+    if name not in known:
         raise UserError(
             f"{path}: architecture {name} is not supported; the supported ones are: "
-            + ", ".join(ARCHITECTURES)
-            + "; to fine-tune another, such as Gemma 4, see docs/tunix.md"
+            + ", ".join(known)
+            + "; to fine-tune another, see docs/tunix.md"
         )
     return name
 
@@ -257,85 +272,10 @@ def _parse_rope(values: dict, path: AnyPath, by_kind: bool) -> dict[str, Any]:
     fields["rope_theta"] = read_float({**values, **rope}, path, "rope_theta", 10000.0)
     kind = rope.get("rope_type", rope.get("type", "default"))
     if kind not in ("default", "mrope"):  # `vlm.hf_config` handles M-RoPE
-        fields["rope_scaling"] = _parse_rope_scaling(kind, rope, values, path)
-    return fields
-
-
-def _parse_rope_scaling(
-    kind: object, rope: dict, values: dict, path: AnyPath
-) -> RopeScaling:
-    number = partial(read_float, rope, path)
-    if kind == "linear":
-        return RopeScaling(factor=number("factor"), kind="linear")
-    name = "original_max_position_embeddings"
-    max_length = read_integer(values, path, "max_position_embeddings", 2048)
-    original = read_integer({**rope, **values}, path, name, max_length)
-    if kind == "llama3":
-        return RopeScaling(
-            factor=number("factor"),
-            low_freq_factor=number("low_freq_factor"),
-            high_freq_factor=number("high_freq_factor"),
-            original_length=original,
-        )
-    if kind != "yarn":
-        raise UserError(
-            f"{path}: rope type {kind!r} is not supported; 'default', 'linear', "
-            "'llama3' and 'yarn' are"
-        )
-    if rope.get("truncate") is False:
+        fields["rope_scaling"] = read_scaling(Fields(values, path), Fields(rope, path))
+    if kind == "yarn" and rope.get("truncate") is False:
         raise UserError(f"{path}: truncate false of rope type 'yarn' is not supported")
-    factor = number("factor", max_length / original)
-
-    def mscale(weight: float) -> float:
-        return 0.1 * weight * math.log(max(factor, 1)) + 1
-
-    default_magnitude = mscale(1.0)
-    if rope.get("mscale") and rope.get("mscale_all_dim"):
-        default_magnitude = mscale(number("mscale")) / mscale(number("mscale_all_dim"))
-    return RopeScaling(
-        factor=factor,
-        low_freq_factor=number("beta_slow", 1.0),
-        high_freq_factor=number("beta_fast", 32.0),
-        original_length=original,
-        kind="yarn",
-        magnitude=number("attention_factor", default_magnitude),
-    )
-
-
-def read_integer(
-    values: Mapping, path: AnyPath, field: str, default: int | None = None
-) -> int:
-    """Returns a positive integer field of config.json, or raises `UserError`."""
-    value = values.get(field)
-    value = default if value is None else value
-    if not isinstance(value, int) or isinstance(value, bool) or value < 1:
-        raise UserError(
-            f"{path}: {field} is {format_value(value)}, not a positive integer"
-        )
-    return value
-
-
-def read_float(
-    values: Mapping, path: AnyPath, field: str, default: float | None = None
-) -> float:
-    """Returns a positive, finite field of config.json, or raises `UserError`."""
-    value = values.get(field)
-    value = default if value is None else value
-    if isinstance(value, int | float) and not isinstance(value, bool):
-        if 0 < value < math.inf:
-            return float(value)
-    raise UserError(f"{path}: {field} is {format_value(value)}, not a positive number")
-
-
-def unsupported(path: AnyPath, field: str, value: object) -> UserError:
-    """Returns the error for a value in config.json that jaxlab cannot follow."""
-    return UserError(f"{path}: {field} {format_value(value)} is not supported")
-
-
-def format_value(value: object) -> str:
-    """Formats a JSON value for an error message, truncating long ones."""
-    text = json.dumps(value)
-    return text if len(text) < 60 else text[:57] + "..."
+    return fields
 
 
 def read_json_object(path: AnyPath) -> dict[str, Any]:
@@ -369,17 +309,14 @@ def to_hf_config(
     training sequence length. The `preferred` architectures are tried before the others.
     Raises `UserError` if there is no such architecture.
     """
-    if model.width % model.heads and (not model.qk_norm or model.norms == "both"):
+    has_odd_heads = not model.blocks and model.width % model.heads
+    if has_odd_heads and (not model.qk_norm or model.norms == "both"):
         raise UserError(
             f"transformers' Llama needs a width ({model.width}) that is a multiple of "
             f"the number of heads ({model.heads})"
         )
     mismatches: dict[str, list[str]] = {}
-    for name in sorted(ARCHITECTURES, key=lambda name: name not in preferred):
-        architecture = ARCHITECTURES[name]
-        if bool(model.experts) != ("num_experts_per_tok" in architecture.fields):
-            continue
-        values = _config_for_architecture(model, name, architecture.fields)
+    for name, values in _list_candidates(model, preferred):
         round_trip = from_hf_config(values, Path("config.json"))
         mismatches[name] = [
             field
@@ -401,6 +338,26 @@ def to_hf_config(
         "eos_token_id": None if tokenizer is None else tokenizer.eos,
         "torch_dtype": dtype,
     }
+
+
+def _list_candidates(
+    model: GPT, preferred: Sequence[str]
+) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yields the architectures that may express a model, each with its config."""
+    if model.blocks:
+        name = model.family
+        if name not in FAMILIES:
+            raise UserError("only the blocks of a loaded model can be exported")
+        kind = {
+            "architectures": [name],
+            "model_type": FAMILIES[name].fields["model_type"],
+        }
+        yield name, kind | FAMILIES[name].write(model) | {"bos_token_id": None}
+        return
+    for name in sorted(ARCHITECTURES, key=lambda name: name not in preferred):
+        fields = ARCHITECTURES[name].fields
+        if bool(model.experts) == ("num_experts_per_tok" in fields):
+            yield name, _config_for_architecture(model, name, fields)
 
 
 def _config_for_architecture(
@@ -452,7 +409,7 @@ def _config_for_architecture(
         "max_position_embeddings": None,
         "rms_norm_eps": model.norm_eps,
         "rope_theta": model.rope_theta,
-        "rope_scaling": _rope_scaling_to_json(model.rope_scaling),
+        "rope_scaling": model.rope_scaling and write_scaling(model.rope_scaling),
         "tie_word_embeddings": model.tied,
         "attention_bias": "attention_bias" in fields and "out" in model.biases,
         "bos_token_id": None,
@@ -465,21 +422,6 @@ def _config_for_architecture(
             if field in extra and (extra[field] or extra[field] != default)
         },
     }
-
-
-def _rope_scaling_to_json(scaling: RopeScaling | None) -> dict[str, Any] | None:
-    if scaling is None:
-        return None
-    values = {"rope_type": scaling.kind, "factor": scaling.factor}
-    if scaling.kind == "linear":
-        return values
-    low, high = scaling.low_freq_factor, scaling.high_freq_factor
-    if scaling.kind == "llama3":
-        values |= {"low_freq_factor": low, "high_freq_factor": high}
-    else:
-        values |= {"beta_slow": low, "beta_fast": high}
-        values["attention_factor"] = scaling.magnitude
-    return values | {"original_max_position_embeddings": scaling.original_length}
 
 
 def load_eos_ids(folder: str | AnyPath) -> list[int]:

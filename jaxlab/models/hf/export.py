@@ -22,11 +22,11 @@ from jaxlab.data.tokenizer import Tokenizer, special_id, to_hf_tokenizer
 from jaxlab.errors import UserError
 from jaxlab.models.gpt_config import GPT
 from jaxlab.models.hf.config import get_eos_ids, to_hf_config
+from jaxlab.models.hf.families import FAMILIES
+from jaxlab.models.hf.fused_experts import fuse_experts
+from jaxlab.models.hf.tensor_files import LazyTensor
 from jaxlab.models.hf.weight_map import TensorMapping, get_tensor_mapping
 from jaxlab.storage import AnyPath, BucketPath, as_path, copy_file, remove_tree
-
-LazyTensor = tuple[str, tuple[int, ...], Callable[[], np.ndarray]]
-"""A tensor's name, its shape, and a function that fetches it."""
 
 
 def save(
@@ -98,8 +98,8 @@ def write_model(
     config_json = to_hf_config(model, tokenizer, dtype, context, preferred)
     if tokenizer is not None:
         config_json["bos_token_id"] = special_id(tokenizer, "bos")
-    mapping_fn = partial(get_tensor_mapping, model=model)
-    write_safetensors(target, params, mapping_fn, dtype, max_shard_size)
+    tensors = list_model_tensors(model, params, dtype)
+    write_safetensors(target, tensors, dtype, max_shard_size)
     write_json(target / "config.json", config_json)
 
 
@@ -183,14 +183,9 @@ def check_empty_folder(folder: str | AnyPath) -> None:
 
 
 def write_safetensors(
-    folder: Path,
-    params: optax.Params,
-    mapping_fn: Callable[[KeyPath], TensorMapping],
-    dtype: str,
-    max_shard_size: int,
-    extra: Iterable[LazyTensor] = (),
+    folder: Path, tensors: Iterable[LazyTensor], dtype: str, max_shard_size: int
 ) -> None:
-    """Writes .safetensors files; `mapping_fn` maps a parameter's path to tensors."""
+    """Writes tensors of this dtype to one .safetensors file, or to shards."""
     from safetensors import SafetensorError
     from safetensors.numpy import save_file
 
@@ -198,7 +193,7 @@ def write_safetensors(
     shards: list[list[tuple[str, Callable[[], np.ndarray]]]] = []
     total = 0
     size = math.inf
-    for name, shape, fetch in *list_tensors(params, mapping_fn, dtype), *extra:
+    for name, shape, fetch in tensors:
         bytes_ = math.prod(shape) * jnp.dtype(dtype).itemsize
         if size + bytes_ > max_shard_size:
             shards.append([])
@@ -221,10 +216,20 @@ def write_safetensors(
         write_json(folder / "model.safetensors.index.json", index)
 
 
+def list_model_tensors(
+    model: GPT, params: optax.Params, dtype: str
+) -> Iterator[LazyTensor]:
+    """Yields the tensors of a language model, as its family stores them."""
+    tensors = list_tensors(params, partial(get_tensor_mapping, model=model), dtype)
+    if (family := FAMILIES.get(model.family or "")) and family.fused_experts:
+        return fuse_experts(tensors, family.fused_experts == "interleaved")
+    return tensors
+
+
 def list_tensors(
     params: optax.Params, mapping_fn: Callable[[KeyPath], TensorMapping], dtype: str
 ) -> Iterator[LazyTensor]:
-    """Yields the tensors of all parameters."""
+    """Yields the tensors of all parameters; `mapping_fn` maps a path to them."""
 
     def fetch(x, position, mapping):
         array = np.asarray(x)[position]

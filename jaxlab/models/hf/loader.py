@@ -26,10 +26,14 @@ from jaxlab.models import gpt
 from jaxlab.models.gpt_config import GPT
 from jaxlab.models.hf.config import (
     EXECUTION_FIELDS,
-    format_value,
     load_config,
     read_json_object,
+    read_optional_json,
 )
+from jaxlab.models.hf.families import FAMILIES
+from jaxlab.models.hf.fields import Fields, format_value
+from jaxlab.models.hf.fused_experts import split_experts
+from jaxlab.models.hf.quantized import dequantize
 from jaxlab.models.hf.tensor_files import FLOAT_DTYPES, StoredTensor, read_header
 from jaxlab.models.hf.weight_map import (
     TensorMapping,
@@ -45,6 +49,7 @@ _CONVERSION = (
     "flax_model.msgpack, use transformers 4 and pass from_flax=True to from_pretrained"
 )
 _VOCAB_TENSORS = ("model.embed_tokens.weight", "lm_head.weight")
+_LAYER_TABLE = "model.embed_tokens_per_layer.weight"
 
 
 def load_params(
@@ -61,7 +66,7 @@ def load_params(
     Args:
         folder: a folder, bucket URL or Hub name (`OWNER/NAME[@REVISION]`), with
             config.json and either model.safetensors or shards with their index; tensors
-            are float32, bfloat16 or float16.
+            are floating point, or quantized to FP8, MXFP4 or NF4.
         model: the resolved config that the checkpoint must match, except for `scan`,
             `remat` and `dtype`; None: the checkpoint's own. With a larger `vocab`, each
             added token gets the mean of the stored embeddings.
@@ -104,11 +109,13 @@ def load_params(
                 f"{folder} has {field} {getattr(stored, field)}, but the model to "
                 f"load has {value}"
             )
-    tensors = open_tensors(folder)
+    tensors = _drop_shared_keys(open_tensors(folder), model)
+    if (family := FAMILIES.get(model.family or "")) and family.fused_experts:
+        tensors = split_experts(tensors, family.fused_experts == "interleaved")
     if model.tied:
         _drop_tied_head(folder, tensors, stored)
     if grows:
-        for name in tensors.keys() & _VOCAB_TENSORS:
+        for name in tensors.keys() & {*_VOCAB_TENSORS, _LAYER_TABLE}:
             _check_vocab_tensor(folder, tensors, name, stored)
             tensors[name] = tensors[name].pad_with_mean(model.vocab or 0)
     mapping_fn = partial(get_tensor_mapping, model=model)
@@ -260,7 +267,8 @@ def open_tensors(
 ) -> dict[str, StoredTensor]:
     """Lists a checkpoint's tensors, renamed by `named` (None drops a tensor).
 
-    Tensors of rank above 2 (patch-embedding convolutions) are flattened to matrices.
+    Tensors of rank above 2 (patch-embedding convolutions) are flattened to matrices,
+    and quantized ones read as float32.
     """
 
     def read(name: str) -> dict[str, StoredTensor]:
@@ -272,7 +280,9 @@ def open_tensors(
             raise UserError(f"cannot read {folder / name}: {error}") from None
 
     headers = _read_pool().map(read, list_weight_files(folder))
-    tensors = ((named(key), x) for header in headers for key, x in header.items())
+    stored = {key: x for header in headers for key, x in header.items()}
+    config = Fields(read_optional_json(folder / "config.json"), folder / "config.json")
+    tensors = ((named(key), x) for key, x in dequantize(stored, config).items())
     return {name: x for name, x in tensors if name is not None}
 
 
@@ -307,6 +317,19 @@ def _explain_no_safetensors(folder: AnyPath) -> UserError:
     return UserError(f"{folder} has no model.safetensors; {_CONVERSION}")
 
 
+def _drop_shared_keys(
+    tensors: Mapping[str, StoredTensor], model: GPT
+) -> dict[str, StoredTensor]:
+    """Drops the unused tensors of layers that take another's keys and values."""
+    prefixes = tuple(
+        f"model.layers.{index}.self_attn.{part}_"
+        for index, layer in enumerate(model.list_layers())
+        if layer.attention and layer.attention.shares_kv
+        for part in "kv"
+    )
+    return {name: x for name, x in tensors.items() if not name.startswith(prefixes)}
+
+
 def _drop_tied_head(folder: AnyPath, tensors: dict, model: GPT) -> None:
     """Drops `lm_head` after checking that it equals the tied embedding.
 
@@ -330,7 +353,8 @@ def _check_vocab_tensor(
     folder: AnyPath, tensors: Mapping, name: str, model: GPT
 ) -> None:
     mapping = TensorMapping(np.array(name, object), False, 0.0)
-    _check_tensors(folder, tensors, mapping, (model.vocab or 0, model.width))
+    width = model.layers * model.layer_inputs if name == _LAYER_TABLE else model.width
+    _check_tensors(folder, tensors, mapping, (model.vocab or 0, width))
 
 
 def _check_names(

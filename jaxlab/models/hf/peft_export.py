@@ -17,6 +17,7 @@ from jaxlab.models.gpt_config import GPT
 from jaxlab.models.hf.base_model import BaseModel
 from jaxlab.models.hf.config import is_checkpoint
 from jaxlab.models.hf.export import write_json
+from jaxlab.models.hf.families import FAMILIES
 from jaxlab.models.hf.token_rows import read_token_rows
 from jaxlab.models.hf.weight_map import get_tensor_mapping, multimodal_tensor_name
 
@@ -37,6 +38,11 @@ def convert_adapters(
     adapters = [x for x in tuned.values() if isinstance(x, LowRank)]
     if not adapters:
         raise UserError("the run has no adapters (--lora.rank); export the whole model")
+    if model.blocks and any(_is_expert(model, name) for name in tuned):
+        raise UserError(
+            "the run has trained experts, which this family's adapters cannot hold; "
+            "export the whole model"
+        )
     rank = adapters[0].a.shape[-1]
     scale = adapters[0].scale
     architecture = base.multimodal_architecture
@@ -57,7 +63,8 @@ def convert_adapters(
                 token_ids[module] = [*map(int, value.deltas)]
                 arrays = _convert_token_rows(value, base, str(tensor))
             elif isinstance(value, LowRank):
-                key = "lora_embedding_{}" if name == "embedding" else "lora_{}.weight"
+                is_table = name.endswith("embedding")
+                key = "lora_embedding_{}" if is_table else "lora_{}.weight"
                 a = value.a[position]
                 b = value.b[position]
                 arrays = {key.format("A"): a.T, key.format("B"): b.T}
@@ -68,7 +75,8 @@ def convert_adapters(
             else:
                 saved_modules.add(module)
                 array = value[position] - np.float32(mapping.offset)
-                arrays = {kind: array.T if mapping.transposed else array}
+                array = array.T if mapping.transposed else array
+                arrays = {kind: array.reshape(mapping.shape or array.shape)}
             for key, array in arrays.items():
                 key = f"base_model.model.{module}.{key}"
                 tensors[key] = np.ascontiguousarray(array, np.float32)
@@ -100,7 +108,11 @@ def convert_adapters(
 
 def _is_expert(model: GPT, name: str) -> bool:
     """Returns whether a weight belongs to a mixture of experts or its router."""
-    return bool(model.experts) and "/mlp/" in name
+    return model.has_experts and "/mlp/" in name
+
+
+def _is_bare_tensor(family: str, name: str) -> bool:
+    return name.endswith(tuple(FAMILIES[family].tensors))
 
 
 def _list_shapes(model: GPT) -> dict[str, tuple[int, ...]]:
@@ -144,6 +156,8 @@ def _check_expressible(model: GPT, tuned: Mapping[str, Any], name: str) -> None:
         problem = "LoRA on a tied embedding"
     elif is_trained(name) and _is_expert(model, name):
         problem = "fully trained experts or routers"
+    elif is_trained(name) and model.family and _is_bare_tensor(model.family, name):
+        problem = "a tensor outside a module"
     elif is_trained(name) and f"{module}/bias" in _list_shapes(model):
         if not (is_trained(f"{module}/bias") and is_trained(f"{module}/kernel")):
             problem = "only one of a layer's matrix and bias"

@@ -7,7 +7,7 @@ the length of its header (8 bytes), the header (JSON), and the row-major tensors
 import hashlib
 import json
 import math
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 import jax.numpy as jnp
@@ -22,8 +22,17 @@ FLOAT_DTYPES = {
     "BF16": np.dtype(jnp.bfloat16),
     "F16": np.dtype(np.float16),
 }
+_DTYPES = FLOAT_DTYPES | {
+    "U8": np.dtype(np.uint8),
+    "F8_E4M3": np.dtype(jnp.float8_e4m3fn),
+}
+"""The dtypes that can be read, with those of quantized tensors."""
 _MAX_HEADER_BYTES = 100_000_000  # the format's own limit
 _BLOCK_ELEMENTS = 1 << 21
+
+
+LazyTensor = tuple[str, tuple[int, ...], Callable[[], np.ndarray]]
+"""A tensor to be written: its name, a shape of its size, and a function to fetch it."""
 
 
 class StoredTensor(NamedTuple):
@@ -38,24 +47,28 @@ class StoredTensor(NamedTuple):
     """Its shape before any flattening or padding."""
     padding: np.ndarray | None = None
     """Rows that follow those in the file; `shape` includes them."""
+    compute: Callable[[range], np.ndarray] | None = None
+    """Returns rows in place of the file, if the tensor is derived from others."""
 
     def read(self, rows: range) -> np.ndarray:
         """Reads consecutive rows, with one request."""
-        dtype = FLOAT_DTYPES[self.dtype]
-        row_shape = self.shape[1:]
         stored = self.shape[0] - (0 if self.padding is None else len(self.padding))
-        start, stop = min(rows.start, stored), min(rows.stop, stored)
-        size = math.prod(row_shape) * dtype.itemsize
-        data = b""
-        if start < stop:
-            first = self.offset + start * size
-            length = (stop - start) * size
-            (data,) = read_ranges(self.path, [first], [length])
-        values = np.frombuffer(data, dtype).reshape(stop - start, *row_shape)
+        in_file = range(min(rows.start, stored), min(rows.stop, stored))
+        if in_file:
+            values = (self.compute or self._read_file)(in_file)
+        else:
+            values = np.empty((0, *self.shape[1:]), _DTYPES[self.dtype])
         if self.padding is None or rows.stop <= stored:
             return values
         added = self.padding[max(rows.start - stored, 0) : rows.stop - stored]
         return np.concatenate([values.astype(np.float32), added])
+
+    def _read_file(self, rows: range) -> np.ndarray:
+        dtype = _DTYPES[self.dtype]
+        size = math.prod(self.shape[1:]) * dtype.itemsize
+        first = self.offset + rows.start * size
+        (data,) = read_ranges(self.path, [first], [len(rows) * size])
+        return np.frombuffer(data, dtype).reshape(len(rows), *self.shape[1:])
 
     def values(self) -> np.ndarray:
         """Reads the entire tensor."""
@@ -123,7 +136,7 @@ def _parse_header(path: AnyPath, size: int) -> dict[str, StoredTensor]:
     for name, entry in sorted(header.items(), key=lambda x: x[1]["data_offsets"]):
         (first, last) = entry["data_offsets"]
         shape = entry["shape"]
-        dtype = FLOAT_DTYPES.get(entry["dtype"])
+        dtype = _DTYPES.get(entry["dtype"])
         fits = dtype is None or last - first == math.prod(shape) * dtype.itemsize
         if first != end or not fits:
             raise ValueError(f"tensor {name} has wrong offsets")

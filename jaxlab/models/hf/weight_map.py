@@ -5,7 +5,10 @@ from typing import NamedTuple
 import numpy as np
 from jax.tree_util import KeyPath
 
+from jaxlab.core import stacks
 from jaxlab.models.gpt_sizes import GPTSizes
+from jaxlab.models.hf.families import FAMILIES
+from jaxlab.models.layer_sizes import DeltaSizes, LayerSizes
 
 # jaxlab module -> Hugging Face module, within a layer.
 _LAYER = {
@@ -40,30 +43,34 @@ _MIXTRAL_MOE = {
 }
 _TOP_LEVEL = {
     "embedding": "model.embed_tokens",
-    "norm/scale": "model.norm",
+    "norm": "model.norm",
     "output": "lm_head",
 }
 
 
-# Tensor name prefixes in multimodal checkpoints: language model, then vision encoder.
+# Tensor name prefixes in multimodal checkpoints: language model, then other parts.
 _TEXT_PREFIXES = {
     "language_model.model.": "model.",
     "language_model.lm_head.": "lm_head.",
     "model.language_model.": "model.",
     "model.text_model.": "model.",
 }
-_VISION_PREFIXES = (
+_OTHER_PREFIXES = (
     "vision_tower.",
     "multi_modal_projector.",
     "visual.",
     "vision_model.",
     "connector.",
+    "embed_vision.",
+    "audio_tower.",
+    "embed_audio.",
+    "mtp.",  # predicts further tokens, for speculative decoding
 )
 
 
 def text_tensor_name(name: str) -> str | None:
-    """Returns a tensor's name in a text-only model, or None for a vision tensor."""
-    if name.removeprefix("model.").startswith(_VISION_PREFIXES):
+    """Returns a tensor's name in a text-only model, or None for another part's."""
+    if name.removeprefix("model.").startswith(_OTHER_PREFIXES):
         return None
     for prefix, replacement in _TEXT_PREFIXES.items():
         if name.startswith(prefix):
@@ -93,36 +100,52 @@ class TensorMapping(NamedTuple):
 
 def get_tensor_mapping(path: KeyPath, model: GPTSizes) -> TensorMapping:
     """Returns the tensors of the parameter at `path` in `gpt.init_params`'s tree."""
-    keys = [entry.key for entry in path]
-    first = keys[0]
-    leaf = keys[-1]
-    if first == "layers":  # scanned: one array stacks all layers
-        names = [_name_in_layer(keys[1:], i, model) for i in range(model.layers)]
-    elif first.startswith("layer_"):
-        names = _name_in_layer(keys[1:], first.removeprefix("layer_"), model)
-    else:
-        names = _TOP_LEVEL["/".join(keys)] + ".weight"
-    is_gemma_norm = leaf == "scale" and model.norms == "both"
+    name = "/".join(entry.key for entry in path)
+    leaf = name.rpartition("/")[2]
+    separate = list(stacks.unstack_name(name, model.layers, model.period))
+    names = [_name_tensors(x, model) for x in separate]
+    family = FAMILIES.get(model.family or "")
+    is_less_one = (
+        family.stores_norms_less_one(name) if family else model.norms == "both"
+    )
+    layer = _find_layer(separate[0], model)
+    shape = ()
+    if leaf == "conv" and layer and isinstance(layer.mixer, DeltaSizes):
+        shape = (layer.mixer.channels, 1, layer.mixer.conv)
     return TensorMapping(
-        names=np.array(names, object),
+        names=np.array(names[0] if name in separate else names, object),
         transposed=leaf not in ("embedding", "scale", "bias"),
-        offset=1.0 if is_gemma_norm else 0.0,
+        offset=1.0 if leaf == "scale" and is_less_one else 0.0,
+        shape=shape,
     )
 
 
-def _name_in_layer(
-    keys: list[str], layer: int | str, model: GPTSizes
-) -> str | list[str]:
-    """Returns the tensor name of a layer's parameter, or one name for each expert."""
-    modules = _SANDWICH_LAYER if model.norms == "both" else _LAYER
-    if model.experts:
-        modules = modules | (_QWEN_MOE if model.qk_norm else _MIXTRAL_MOE)
-    leaf = keys[-1]
-    # The weights of `Experts` have no module of their own, so their key names it.
-    module_keys = keys[:-1] if leaf in ("kernel", "scale", "bias") else keys
-    module = modules["/".join(module_keys)]
-    kind = "bias" if leaf == "bias" else "weight"
-    name = f"model.layers.{layer}.{module}.{kind}"
-    if "{}" not in name:
-        return name
-    return [name.format(expert) for expert in range(model.experts)]
+def _find_layer(name: str, model: GPTSizes) -> LayerSizes | None:
+    """Returns the layer that has a weight of an unscanned model, if any has."""
+    match = stacks.SEPARATE.fullmatch(name)
+    return match and model.list_layers()[int(match["layer"])]
+
+
+def _name_tensors(name: str, model: GPTSizes) -> str | list[str]:
+    """Returns the tensor name of an unscanned weight, or one for each expert."""
+    match = stacks.SEPARATE.fullmatch(name)
+    prefix = f"model.layers.{match['layer']}." if match else ""
+    name = match["rest"] if match else name
+    layer = match and _find_layer(match[0], model)
+    experts = layer.experts if layer else None
+    family = FAMILIES.get(model.family or "")
+    modules = _TOP_LEVEL | (_SANDWICH_LAYER if model.norms == "both" else _LAYER)
+    if experts:
+        modules |= _QWEN_MOE if model.qk_norm or family else _MIXTRAL_MOE
+    if family:
+        modules |= family.modules
+    module, _, leaf = name.rpartition("/")
+    if family and name in family.tensors:
+        tensor = family.tensors[name]
+    elif leaf in ("kernel", "scale", "bias"):
+        tensor = modules[module] + (".bias" if leaf == "bias" else ".weight")
+    else:  # a weight without a module of its own, such as those of `Experts`
+        tensor = f"{modules[name]}.weight"
+    if experts and "{}" in tensor:
+        return [prefix + tensor.format(expert) for expert in range(experts.count)]
+    return prefix + tensor

@@ -22,6 +22,7 @@ from jaxlab.models.kernels import (
     per_device,
     plain,
     selection,
+    sinks,
     splash,
     verification,
 )
@@ -63,6 +64,7 @@ def attention(
     *,
     scale: float | None = None,
     softcap: float | None = None,
+    sinks_h: Float[Array, " h"] | None = None,
 ) -> Float[Array, "b t h e"]:
     """Computes grouped-query scaled dot-product attention, with a float32 softmax.
 
@@ -73,12 +75,16 @@ def attention(
         mask: the keys that each query attends to.
         scale: multiplier of the attention logits; None: 1 / sqrt(e).
         softcap: soft cap (tanh) of the attention logits.
+        sinks_h: a logit of each head that takes weight from all keys.
 
     Raises:
         UserError: the GPU's kernel gives wrong results; see `verification`.
     """
     factor: float = scale or q_bthe.shape[-1] ** -0.5
     qkv = (q_bthe, k_bske, v_bske)
+    if sinks_h is not None:
+        attend = partial(attention, scale=factor, softcap=softcap)
+        return sinks.attend_with_sinks(attend, *qkv, mask, sinks_h / factor)
     platform = get_target_platform()
     if platform == "gpu" and k_bske.shape[1] > FEW_KEYS:
         return _attend_on_gpu(qkv, mask, factor, softcap)

@@ -19,8 +19,14 @@ from jaxlab.data import hub
 from jaxlab.errors import ConfigError
 from jaxlab.models.hf import loader
 from jaxlab.models.hf.base_files import SIDE_FILES, copy_files, fetch_side_files
-from jaxlab.models.hf.config import read_json_object, read_section
-from jaxlab.models.hf.export import atomic_folder, write_json, write_safetensors
+from jaxlab.models.hf.config import read_json_object
+from jaxlab.models.hf.export import (
+    atomic_folder,
+    list_tensors,
+    write_json,
+    write_safetensors,
+)
+from jaxlab.models.hf.fields import read_section
 from jaxlab.models.hf.weight_map import (
     TensorMapping,
     get_tensor_mapping,
@@ -147,7 +153,8 @@ def save(
         if card:
             (target / "README.md").write_text(card, encoding="utf-8")
         mapping_fn = partial(get_export_mapping, model=model)
-        write_safetensors(target, params, mapping_fn, dtype, max_shard_size)
+        tensors = list_tensors(params, mapping_fn, dtype)
+        write_safetensors(target, tensors, dtype, max_shard_size)
         write_json(target / "config.json", config)
 
 

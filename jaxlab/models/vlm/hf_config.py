@@ -10,14 +10,16 @@ from jaxlab.errors import UserError
 from jaxlab.models.hf.config import (
     EXECUTION_FIELDS,
     find_config,
-    format_value,
     from_hf_config,
     get_text_config,
+    read_json_object,
+    to_hf_config,
+)
+from jaxlab.models.hf.fields import (
+    format_value,
     read_float,
     read_integer,
-    read_json_object,
     read_section,
-    to_hf_config,
     unsupported,
 )
 from jaxlab.models.vlm import idefics3

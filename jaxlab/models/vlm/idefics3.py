@@ -3,13 +3,8 @@
 from typing import Any
 
 from jaxlab.errors import UserError
-from jaxlab.models.hf.config import (
-    from_hf_config,
-    get_text_config,
-    read_integer,
-    read_section,
-    unsupported,
-)
+from jaxlab.models.hf.config import from_hf_config, get_text_config
+from jaxlab.models.hf.fields import read_integer, read_section, unsupported
 from jaxlab.models.vlm.model import VisionGPT
 from jaxlab.models.vlm.vision_encoder import VisionSizes
 from jaxlab.storage import AnyPath

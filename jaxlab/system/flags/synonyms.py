@@ -47,7 +47,8 @@ _HINTS = {
     "gradient_accumulation_steps": "--grad-accum-steps, which divides the batch and "
     "does not multiply it, with --batch-size for the sequences of a whole step",
     "gradient_checkpointing remat_policy": "--model.remat block or dots",
-    "load_in_4bit load_in_8bit": "--frozen-dtype int8, together with --lora.rank",
+    "load_in_4bit": "--frozen-dtype nf4, together with --lora.rank",
+    "load_in_8bit": "--frozen-dtype int8, together with --lora.rank",
     "load_parameters_path": "--init.path, a Hugging Face model or a jaxlab run",
     "lora_target_modules": "--lora.target-modules, a regex such as attention/[qv]",
     "lr_scheduler_type": "--optimizer.schedule cosine, wsd or constant; the first two "

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
+from jaxlab.core.lora import QUANTIZERS
 from jaxlab.core.state import device_bytes
 from jaxlab.data import Batch, PairTargets, PrefixTree, Tokens
 from jaxlab.data.long_rows import assign_micro_batches
@@ -126,9 +127,14 @@ def measure_loading(program: Program, compile_fn: Compile = compile_here) -> int
         pairs = list(zip(leaves, frozen, plan.roles.values(), strict=True))
         stored: Any = [x if role.trained else y for x, y, role in pairs]
         compiled = compile_fn(program.from_params, (plan.tree.unflatten(stored),))
-    # Other dtypes are cast on the host, but int8 is quantized on the device.
-    unquantized = [device_bytes(x) for x, _, role in pairs if role.dtype == "int8"]
-    reading = device_bytes(stored) + max(unquantized, default=0)
+    # The weights arrive in this order. The device quantizes each before the next.
+    loaded = reading = 0
+    for (x, _, role), kept in zip(pairs, stored, strict=True):
+        loaded += device_bytes(kept)
+        unquantized = 0
+        if quantizer := QUANTIZERS.get(role.dtype):
+            unquantized = device_bytes(x.update(dtype=quantizer.loading_dtype))
+        reading = max(reading, loaded + unquantized)
     return max(_peak_bytes(compiled), reading)
 
 

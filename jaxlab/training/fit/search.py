@@ -211,7 +211,8 @@ def suggest_remedies(run: config.Run) -> str:
         "--model.remat block": getattr(run.model, "remat", "block") != "block",
         "a shorter --seq-len": True,
         "--lora.rank 16": run.init.path is not None and not is_frozen,
-        "--frozen-dtype int8": is_frozen and run.frozen_dtype != "int8",
+        "--frozen-dtype int8": is_frozen and run.frozen_dtype not in ("int8", "nf4"),
+        "--frozen-dtype nf4": is_frozen and run.frozen_dtype != "nf4",
     }
     flags = ", ".join(remedy for remedy, applies in remedies.items() if applies)
     return f"try {flags}, or more devices with --mesh.fsdp"

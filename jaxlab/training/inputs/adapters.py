@@ -13,7 +13,7 @@ import jax
 import jax.numpy as jnp
 
 from jaxlab import config
-from jaxlab.core import lora
+from jaxlab.core import lora, stacks
 from jaxlab.core.model import build_model
 from jaxlab.core.param_types import AdaptedMatrix, LowRank, TokenRows
 from jaxlab.data import hub
@@ -153,7 +153,7 @@ def _plan_contents(run: config.Run) -> Contents:
     roles = {
         unscanned: role
         for name, role in plan.roles.items()
-        for unscanned in _list_layers(name, run.model.layers)
+        for unscanned in _list_layers(name, run.model)
     }
     return Contents(
         rank=plan.rank,
@@ -164,16 +164,8 @@ def _plan_contents(run: config.Run) -> Contents:
     )
 
 
-def _list_layers(name: str, layers: int) -> dict[str, tuple[int, ...]]:
-    """Maps the per-layer names of a scanned weight to their indices in that weight.
-
-    For example, `layers/mlp/up/kernel` gives `{"layer_0/mlp/up/kernel": (0,), ...}`. A
-    weight outside the stacked layers gives its own name, with the empty index.
-    """
-    first, _, rest = name.partition("/")
-    if first != "layers":
-        return {name: ()}
-    return {f"layer_{i}/{rest}": (i,) for i in range(layers)}
+def _list_layers(name: str, model: config.GPT) -> dict[str, tuple[int, ...]]:
+    return stacks.unstack_name(name, model.layers, model.period)
 
 
 def fit_to_adapter(run: config.Run) -> config.Run:
@@ -258,25 +250,30 @@ def _make_pattern(
     parts = set()
     for name in names:
         kind = re.sub(r"^layer_\d+/", "", name)
-        everywhere = _list_layers(f"layers/{kind}", model.layers)
+        stacked, _ = stacks.stack_name(name, model.period)
+        everywhere = _list_layers(stacked, model)
         if kind != name and (all_layers or all(x in names for x in everywhere)):
-            parts.add(f"/{kind}$")
+            is_whole = all(f"layer_{i}/{kind}" in names for i in range(model.layers))
+            if model.period == 1 or is_whole:
+                parts.add(f"/{kind}$")
+            else:
+                parts.add(f"^{stacked if model.scan else name}$")
         elif kind == name or not model.scan:
             parts.add(f"^{name}$")
     return "|".join(sorted(parts)) or None
 
 
-def unscan_weights(weights: Mapping[str, Any], layers: int) -> dict[str, Any]:
+def unscan_weights(weights: Mapping[str, Any], model: config.GPT) -> dict[str, Any]:
     """Splits the trainable weights of scanned layers into those of each layer."""
     return {
         unscanned: jax.tree.map(lambda x, index=index: x[index], value)
         for name, value in weights.items()
-        for unscanned, index in _list_layers(name, layers).items()
+        for unscanned, index in _list_layers(name, model).items()
     }
 
 
 def insert_adapter(
-    plan: lora.TuningPlan, params: Any, updates: Mapping[str, Any], layers: int
+    plan: lora.TuningPlan, params: Any, updates: Mapping[str, Any], model: config.GPT
 ) -> Any:
     """Returns a run's first trainable weights, changed as an adapter changes them.
 
@@ -284,11 +281,11 @@ def insert_adapter(
         plan: that of a run from `fit_to_adapter`.
         params: from `lora.split_params`.
         updates: `LowRank`, `TokenRows` or arrays, by unscanned weight name.
-        layers: the model's number of layers.
+        model: the run's model.
     """
     named = dict(zip(plan.roles, plan.tree.flatten_up_to(params), strict=True))
     for name in named:
-        for unscanned, index in _list_layers(name, layers).items():
+        for unscanned, index in _list_layers(name, model).items():
             if unscanned in updates:
                 named[name] = _insert(named[name], updates[unscanned], index)
     return plan.tree.unflatten(named.values())

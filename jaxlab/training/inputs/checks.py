@@ -97,6 +97,15 @@ def check_strategy(run: Run) -> None:
         )
 
 
+def check_nf4(run: Run, parallel: Parallel, tensor: int) -> None:
+    """Raises ConfigError if manual collectives would have to gather NF4 weights."""
+    if run.frozen_dtype == "nf4" and parallel.is_manual and tensor > 1:
+        raise ConfigError(
+            f"frozen_dtype is nf4, which parallel.overlap {parallel.overlap} does not "
+            "support; pass --parallel.overlap off"
+        )
+
+
 def check_dropout(run: Run, parallel: Parallel, tensor: int) -> None:
     """Raises ConfigError unless `lora_dropout` is possible, in that resolved mode."""
     rate = run.lora_dropout

@@ -30,6 +30,10 @@ def shares_prefixes(run: config.Run, tokens: data.Tokens) -> bool:
     """Returns whether a run's training batches have a `PrefixTree`."""
     # A user's `build` may have changed the functions of a GPT.
     is_built_in = getattr(type(run.model), "build", None) is config.GPT.build
+    # A recurrent state cannot branch, and LongRoPE depends on a row's whole length.
+    model = run.model
+    if isinstance(model, config.GPT) and (model.is_recurrent or model.long_rope):
+        return False
     corpora = list_corpora(tokens)
     are_packed = all(corpus.flags("train") is not None for corpus in corpora)
     is_small = sum(len(corpus.train) for corpus in corpora) <= MAX_SHARED_TOKENS

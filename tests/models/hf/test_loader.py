@@ -17,6 +17,7 @@ from safetensors.numpy import load_file, save_file
 
 from jaxlab import config
 from jaxlab.commands.eval import main as evaluate
+from jaxlab.config import RopeScaling
 from jaxlab.data.tokenizer import (
     byte_tokenizer,
     load_tokenizer,
@@ -24,7 +25,7 @@ from jaxlab.data.tokenizer import (
     train_bpe,
 )
 from jaxlab.errors import ConfigError, UserError
-from jaxlab.models import generate, gpt, gpt_sizes, hf
+from jaxlab.models import generate, gpt, hf
 from jaxlab.models.hf import tensor_files
 from jaxlab.models.hf.base_model import fit_vocab
 from jaxlab.parallel.mesh import make_mesh, partition_spec
@@ -175,7 +176,7 @@ JAXLAB_MODELS = {
         vocab=320,
         head_dim=6,
         norm_eps=1e-3,
-        rope_scaling=gpt_sizes.RopeScaling(4.0, 1.0, 4.0, original_length=16),
+        rope_scaling=RopeScaling(4.0, 1.0, 4.0, original_length=16),
     ),
     "qk_norm": dataclasses.replace(SMALL, vocab=320, qk_norm=True),
 }

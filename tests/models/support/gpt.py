@@ -8,7 +8,8 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxlab import config
-from jaxlab.models import gpt, gpt_sizes
+from jaxlab.config import RopeScaling
+from jaxlab.models import gpt
 
 SMALL = config.GPT(layers=2, width=16, heads=4, kv_heads=2, mlp=24, vocab=32)
 MODELS = {
@@ -23,7 +24,7 @@ MODELS = {
         SMALL,
         head_dim=16,
         rope_theta=100.0,
-        rope_scaling=gpt_sizes.RopeScaling(4.0, 1.0, 4.0, original_length=16),
+        rope_scaling=RopeScaling(4.0, 1.0, 4.0, original_length=16),
     ),
 }
 

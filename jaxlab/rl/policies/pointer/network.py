@@ -308,7 +308,8 @@ class PointerPolicy(nn.Module):
         sizes = GPT(vocab=1, layers=c.layers, width=c.width, heads=c.heads).resolved(1)
         length = x_btd.shape[1]
         positions_t = jnp.arange(length)
-        angle_te = positions_t[:, None] * rotary.rope_frequencies(sizes)[None]
+        frequency_e = rotary.base_frequencies(sizes.rope_theta, sizes.head_dim)
+        angle_te = positions_t[:, None] * frequency_e[None]
         rope = rotary.rope_tables(angle_te[None])
         mask_bts = jnp.repeat(mask_bt[:, None], length, 1)
         for i in range(c.layers):
