@@ -200,7 +200,7 @@ def _write_shards(request: SaveRequest, token: str) -> Receipt:
 
 
 def _is_finite(values: np.ndarray) -> bool:
-    if not jax.dtypes.issubdtype(values.dtype, np.inexact):
+    if not jax.numpy.issubdtype(values.dtype, np.inexact):
         return True
     return bool(np.isfinite(values).all())
 

@@ -71,7 +71,9 @@ class Attention(nn.Module):
         ) -> tuple[Array, Any]:
             if cache is not None:
                 if kv is not None:
-                    cache = kv_cache.write(cache, *kv, layer, positions_bt)
+                    cache = kv_cache.write(
+                        cache, kv.k_btke, kv.v_btke, layer, positions_bt
+                    )
                 place = cache, layer, positions_bt
                 return kv_cache.attend(q_bthe, *place, window=window, **options), cache
             mask = kernels.Mask(causal=True, window=window, segments_bt=segments_bt)
@@ -118,8 +120,8 @@ class Attention(nn.Module):
         keys = sizes.kv_heads * sizes.head_dim
 
         def project(name: str, features: int, axis: str) -> Array:
-            options = {"by_hand": self.by_hand, "bias": sizes.qkv_bias}
-            return Linear(features, ("embed", axis), **options, name=name)(x_btd)
+            linear = partial(Linear, by_hand=self.by_hand, bias=sizes.qkv_bias)
+            return linear(features, ("embed", axis), name=name)(x_btd)
 
         def split_heads(y: Array, axis: str) -> Array:
             y = y.reshape(b, t, -1, sizes.head_dim)

@@ -170,7 +170,9 @@ class GPT(nn.Module):
     def _scan_blocks(self, x_btd: Array, cache: Any, context: _Context) -> Any:
         c = self.model
 
-        def apply_period(module: nn.Module, carry: Any, first: Array) -> Any:
+        def apply_period(
+            module: nn.Module, carry: tuple[Array, Any], first: Array
+        ) -> Any:
             if isinstance(module, _Period):
                 return module(first, *carry, context), None
             return _run_layers(c, [module], first, *carry, context), None
@@ -410,7 +412,7 @@ def _add_deepstack(added_nbtd, layer, x_btd):
 
 @partial(jax.jit, static_argnums=(0, 1))
 def _apply_cached_block(
-    model: GPTSizes, sizes: LayerSizes, params: optax.Params, *args: Any
+    model: GPTSizes, sizes: LayerSizes, params: Any, *args: Any
 ) -> Any:
     """Applies a block under `jit`, so that it is traced once for each kind."""
     return Block(model, sizes=sizes).apply({"params": params}, *args)

@@ -133,8 +133,8 @@ class Experts(nn.Module):
     def _route(self, x_btd: Array) -> tuple[Array, Array]:
         """Returns the weights and the indices of each token's experts."""
         sizes = self.sizes
-        options = {"by_hand": self.by_hand, "bias": sizes.bias}
-        router = Linear(sizes.count, ("embed", "expert"), **options, name="router")
+        linear = partial(Linear, by_hand=self.by_hand, bias=sizes.bias)
+        router = linear(sizes.count, ("embed", "expert"), name="router")
         prob_btn = jax.nn.softmax(router(x_btd).astype(jnp.float32))
         prob_btk, choice_btk = jax.lax.top_k(prob_btn, sizes.per_token)
         if sizes.sum_to_one:

@@ -28,7 +28,6 @@ from jaxlab.system.flatten import flatten_config
 from jaxlab.system.package import hash_shipped_configs, installed_versions
 from jaxlab.training import metrics
 from jaxlab.training.inputs import rows
-from jaxlab.training.loop.reference import complete_rewards
 from jaxlab.training.program import Program
 
 OVERLAP_FILE = "overlap.txt"
@@ -400,6 +399,16 @@ def collect_versions() -> dict[str, Any]:
         "configs": [__version__, hash_shipped_configs()],
         "command": redact_tree(sys.argv),
     }
+
+
+def complete_rewards(scalars: dict[str, float], group: str) -> dict[str, float]:
+    """Adds the rejected answers' reward, or removes an unknown `reward_chosen`."""
+    scalars = dict(scalars)
+    chosen = scalars.pop(f"{group}/reward_chosen", math.nan)
+    if not math.isnan(chosen):
+        scalars[f"{group}/reward_chosen"] = chosen
+        scalars[f"{group}/reward_rejected"] = chosen - scalars[f"{group}/margin"]
+    return scalars
 
 
 def step_scalars(values: Mapping[str, np.ndarray]) -> dict[str, float]:

@@ -3,6 +3,7 @@
 import dataclasses
 import logging
 import re
+from pathlib import Path
 
 import jax
 import jax.numpy as jnp
@@ -13,7 +14,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 
 from jaxlab import config
 from jaxlab.errors import ConfigError
-from jaxlab.models import generate, gpt, kernels, kv_cache
+from jaxlab.models import generate, gpt, hf, kernels, kv_cache, train_flops_per_token
 from jaxlab.models.kernels import dispatch, grouped_matmul, selection
 from jaxlab.models.vlm import vision_encoder
 from jaxlab.overlap._compat import absent_gpu_options
@@ -276,3 +277,38 @@ def test_experts_without_a_kernel_never_multiply_by_all(warnings):
     active = 2 * tokens.size * model.experts_per_token * 3 * model.width * model.mlp
     assert active < count_work(traced)["flops"] < 1.6 * active
     assert "the experts have no grouped matmul" in warnings.text
+
+
+@pytest.mark.parametrize("name", hf.config.FAMILIES)
+def test_released_families_fuse_attention_and_waste_no_matmuls(name):
+    values = {
+        "architectures": [name],
+        "vocab_size": 512,
+        "num_hidden_layers": 6 if "Gemma" in name else 4,
+        "hidden_size": 2560,
+        "intermediate_size": 9216,
+        "num_attention_heads": 32 if name.startswith(("Phi", "Olmo")) else 16,
+        "num_local_experts": 32,
+        "num_experts": 32,
+        "num_experts_per_tok": 8,
+        "moe_intermediate_size": 512,
+        "shared_expert_intermediate_size": 512,
+    }
+    model = hf.config.from_hf_config(values, Path("config.json"))
+    model = dataclasses.replace(model, dtype="bfloat16", scan=True)
+    mesh = open_gpu()
+    x = jax.ShapeDtypeStruct((1, 2048), jnp.int32)
+
+    def total(params, x, segments):
+        return gpt.GPT(model).apply({"params": params}, x, segments_bt=segments).sum()
+
+    arguments = abstract((gpt.param_shapes(model), x, x), mesh)
+    with aot.trace_for(mesh):
+        work = count_work(jax.jit(jax.grad(total)).trace(*arguments))
+    # Neither count has fused attention or the output matrix.
+    needed = train_flops_per_token(model, length=0) - 6 * model.vocab * model.width
+    # No kernel takes the heads of 512 in Gemma's one full layer.
+    unfused = 16 * 2048**2 if "Gemma" in name else 0
+    needed += 12 * 512 * unfused / 2048
+    assert work["logits"] == unfused and work["forward"] == work["backward"] > 0
+    assert 0.99 < work["flops"] / (2048 * needed) < 1.1

@@ -175,7 +175,10 @@ def test_routed_values_and_gradients_equal_those_of_dense_experts(kernel):
     choice_mk = jnp.array(rng.integers(0, 3, (13, 2)))  # some blocks need padding
 
     def routed(matrices, x_md, prob_mk):
-        return _apply_experts(jax.nn.silu, kernel, matrices, x_md, choice_mk, prob_mk)
+        def swiglu(gate, up):
+            return jax.nn.silu(gate) * up
+
+        return _apply_experts(swiglu, kernel, matrices, x_md, choice_mk, prob_mk)
 
     def dense(matrices, x_md, prob_mk):
         gate, up, down = (w[choice_mk] for w in matrices)

@@ -29,6 +29,7 @@ from jaxlab.parallel.multihost import broadcast_from_process_0
 from jaxlab.system import logs
 from jaxlab.training.inputs.provenance import Input, Provenance
 from jaxlab.training.program import Program, micro_batch_tokens
+from jaxlab.training.run_info import complete_rewards
 
 logger = logs.get_logger(__name__)
 
@@ -113,16 +114,6 @@ def summarize_pairs(sums: list[tuple[Any, ...]]) -> dict[str, float]:
     return complete_rewards(scores, "eval")
 
 
-def complete_rewards(scalars: dict[str, float], group: str) -> dict[str, float]:
-    """Adds the rejected answers' reward, or removes an unknown `reward_chosen`."""
-    scalars = dict(scalars)
-    chosen = scalars.pop(f"{group}/reward_chosen", math.nan)
-    if not math.isnan(chosen):
-        scalars[f"{group}/reward_chosen"] = chosen
-        scalars[f"{group}/reward_rejected"] = chosen - scalars[f"{group}/margin"]
-    return scalars
-
-
 def _score(program: Program, weights: Any, batch: Batch) -> jax.Array:
     """Returns `score_pairs` of each micro-batch, [2, a, b, t]."""
     tokens = micro_batch_tokens(program.run, program.mesh)
@@ -133,7 +124,9 @@ def _score(program: Program, weights: Any, batch: Batch) -> jax.Array:
 
 def _load(path: storage.AnyPath, pairs: int) -> list[list[float]]:
     unknown = [math.nan] * pairs
-    stored = json.loads(path.read_text()) if path.is_file() else [unknown, unknown]
+    if not path.is_file():
+        return [unknown, unknown]
+    stored = json.loads(path.read_text())
     # jaxlab 0.10 stored only the log-odds, and the run may no longer have its base.
     return stored if isinstance(stored[0], list) else [stored, unknown]
 

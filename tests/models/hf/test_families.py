@@ -146,3 +146,23 @@ def test_export_keeps_the_vision_encoder(reference, tmp_path, kind):
     before, after = (load_file(x / "model.safetensors") for x in (folder, tmp_path))
     vision = [name for name in before if text_tensor_name(name) is None]
     assert vision and all(np.array_equal(before[x], after[x]) for x in vision)
+
+
+@pytest.mark.parametrize("name", hf.config.FAMILIES)
+def test_default_sizes_have_the_parameters_of_transformers(tmp_path, name):
+    """Those defaults are the sizes of a released model."""
+    import torch
+    import transformers
+
+    kind = hf.config.FAMILIES[name].fields["model_type"]
+    config = transformers.AutoConfig.for_model(kind)
+    config.save_pretrained(tmp_path)
+    with torch.device("meta"):
+        model = transformers.AutoModelForCausalLM.from_config(config)
+    constants = sum(x.numel() for k, x in model.named_buffers() if "layer_scalar" in k)
+    shapes = gpt.param_shapes(hf.load_config(tmp_path))
+    assert type(model).__name__ == name
+    assert (
+        sum(x.size for x in jax.tree.leaves(shapes))
+        == model.num_parameters() + constants
+    )

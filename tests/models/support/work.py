@@ -8,6 +8,8 @@ import jax
 from jaxlab.config import MeshShape
 from jaxlab.overlap.analysis import aot
 
+BLOCK_PARTS = ("attention", "mlp", "delta", "shared", "input")
+
 
 def open_gpu(card="h100", count=1, **axes):
     shape = MeshShape(**{"data": count} | axes)
@@ -39,12 +41,12 @@ def _add_work(total, jaxpr, scope, times, devices):
         name = eqn.primitive.name
         own_scope = f"{scope}/{eqn.source_info.name_stack}"
         shapes = [x.aval.shape for x in (*eqn.invars, *eqn.outvars)]
-        in_block = "/attention" in own_scope or "/mlp" in own_scope
+        in_block = any(f"/{x}" in own_scope for x in BLOCK_PARTS)
         if name == "dot_general" and in_block:
             (contracted, _), _ = eqn.params["dimension_numbers"]
             inner = math.prod(shapes[0][i] for i in contracted)
             total["flops"] += 2 * times * devices * inner * math.prod(shapes[2])
-        elif name == "exp" and len(shapes[0]) > 3:
+        elif name == "exp" and len(shapes[0]) > 3 and "/delta" not in own_scope:
             total["logits"] += math.prod(shapes[0])
         elif name == "gather":
             total["gathered"] += times * devices * math.prod(shapes[-1])

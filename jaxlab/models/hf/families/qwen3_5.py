@@ -20,6 +20,8 @@ _DELTA_FIELDS = {
 
 
 def _read(config: Fields, has_experts: bool) -> GPT:
+    config.require("attn_output_gate", True)
+    config.require("output_gate_type", "swish")
     delta = {ours: config.integer(theirs) for ours, theirs in _DELTA_FIELDS.items()}
     mixers = {
         _LINEAR: DeltaSizes(**delta),
