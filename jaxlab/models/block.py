@@ -110,9 +110,7 @@ class Block(nn.Module):
         if input_btp is not None:
             x_btd += self._gate_own_input(x_btd, input_btp)
         if sizes.scaled:
-            ones = nn.initializers.ones
-            factor = get_param(self, "multiplier", ones, (1,), (None,), x_btd.dtype)
-            x_btd *= jax.lax.stop_gradient(factor[0])
+            x_btd = Multiplier(name="multiplier")(x_btd)
         return x_btd, cache
 
     @nn.nowrap
@@ -148,6 +146,15 @@ class Block(nn.Module):
         gate = Linear(self.model.layer_inputs, ("embed", "input"), name="input_gate")
         out = Linear(self.model.width, ("input", "embed"), name="input_out")
         return self._norm(out(nn.gelu(gate(x_btd)) * input_btp), "input_norm")
+
+
+class Multiplier(nn.Module):
+    """Multiplies by a stored constant; as a `scale`, it gets no weight decay either."""
+
+    @nn.compact
+    def __call__(self, x: Array) -> Array:
+        scale = get_param(self, "scale", nn.initializers.ones, (1,), (None,), x.dtype)
+        return x * jax.lax.stop_gradient(scale[0])
 
 
 class LayerInputs(nn.Module):

@@ -180,6 +180,8 @@ def apply_delta_rule(
         rows_nb1c,
         rows_nb1c == previous_nb11,
     )
+    # Under `shard_map`, this makes the first state vary as the later ones do.
+    state_bhev += jnp.zeros_like(chunks.decay)[0]
     state_bhev, out_nbhcv = jax.lax.scan(_apply_chunk, state_bhev, chunks)
     out_bthv = jnp.moveaxis(out_nbhcv, (0, 3), (1, 2)).reshape(
         b, -1, h, v_bthv.shape[3]

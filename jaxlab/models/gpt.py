@@ -1,16 +1,16 @@
 """The built-in language model: a decoder-only transformer in Flax.
 
 The defaults follow Llama: pre-RMSNorm, RoPE, grouped-query attention and SwiGLU;
-`GPTSizes` has the options of other families. Parameters carry logical axis names, which
-`jaxlab.parallel.mesh.RULES` maps to the mesh. They are stored in float32 and cast to
-the compute dtype on use.
+`GPTSizes` has the options of other families, and `block` has a layer. Parameters carry
+logical axis names, which `jaxlab.parallel.mesh.RULES` maps to the mesh. They are stored
+in float32 and cast to the compute dtype on use.
 
 The modules' `by_hand` field selects manual collectives: they then run under `shard_map`
 on the sizes of `per_device_config`, with sequence parallelism. Activations between
 sub-layers are sharded along the sequence, and logits along the vocabulary.
 
-Shape suffixes: b batch, t sequence, s cache slots, d width, h query heads, k KV heads,
-e head dimension, f MLP width, v vocabulary, l layers, n experts.
+Shape suffixes: b batch, t sequence, s cache slots, d width, e head dimension,
+v vocabulary, l layers, p size of a layer's own input, n experts, k kinds of RoPE.
 """
 
 import dataclasses

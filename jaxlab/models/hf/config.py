@@ -86,13 +86,12 @@ def load_config(folder: str | AnyPath) -> GPT:
         UserError: the file is missing or invalid, or uses an unsupported feature.
     """
     path = find_config(folder)
-    values = read_json_object(path)
-    check_quantization(Fields(values, path))
-    return from_hf_config(get_text_config(values, path), path)
+    return from_hf_config(get_text_config(read_json_object(path), path), path)
 
 
 def get_text_config(values: dict, path: AnyPath) -> dict[str, Any]:
     """Returns the language model's part of a possibly multimodal config."""
+    check_quantization(Fields(values, path))
     names = values.get("architectures")
     name = str(names[0]) if isinstance(names, list) and names else ""
     if name not in MULTIMODAL_TEXT_DEFAULTS:

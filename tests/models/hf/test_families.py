@@ -166,3 +166,13 @@ def test_default_sizes_have_the_parameters_of_transformers(tmp_path, name):
         sum(x.size for x in jax.tree.leaves(shapes))
         == model.num_parameters() + constants
     )
+
+
+def test_mistral_3_may_have_the_language_model_of_mistral(tmp_path):
+    changes = {"model_type": "mistral", "rope_parameters": None, "sliding_window": None}
+    model = write_family("mistral3", tmp_path, **changes)
+    ours, params = hf.load_params(tmp_path)
+    x = tokens(2, 24)
+    logits = jax.jit(gpt.GPT(ours).apply)({"params": params}, x)
+    assert not ours.blocks
+    np.testing.assert_allclose(logits, torch_logits(model, x), atol=1e-4)

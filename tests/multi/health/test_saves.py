@@ -14,7 +14,7 @@ ENDINGS = "signal", "exception", "peer"
 KINDS = "monitored", "plain"
 CASES = [
     *itertools.product(["resume"], ENDINGS, KINDS),
-    *itertools.product(["orbax"], ENDINGS, KINDS),
+    *itertools.product(["orbax"], ENDINGS[:2], KINDS),  # its save needs all peers
     *itertools.product(["files"], ENDINGS, ["monitored"]),  # only a pause shows these
 ]
 IN_CI = [

@@ -144,7 +144,7 @@ FAMILY = Family(
         "mlp/router": "router.proj",
     },
     tensors={
-        "multiplier": "layer_scalar",
+        "multiplier/scale": "layer_scalar",
         "router_norm/scale": "router.scale",
         "mlp/scale": "router.per_expert_scale",
         "mlp/gate": "experts.{}.gate_proj.weight",
