@@ -109,6 +109,8 @@ def embed_tokens(
 @jax.custom_jvp
 def _take_rows(table_vd: jax.Array, index_bt: jax.Array) -> jax.Array:
     """Looks up rows; the gradients of a repeated index are summed in float32."""
+    if lookup_aborts_partitioner("vocab"):  # no lookup in a sharded table is safe
+        table_vd = constrain(table_vd, None, None)
     return jnp.take(table_vd, index_bt, axis=0)
 
 

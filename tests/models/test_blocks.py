@@ -147,8 +147,9 @@ def test_lora_on_nf4_is_exported_as_it_was_trained(tmp_path, kind):
 @pytest.mark.parametrize(
     ("kind", "flags"),
     [
-        ("qwen3_5", "--mesh.replica 2 --mesh.fsdp 2 --optimizer gossip"),
-        campaign("qwen3_5_moe", "--mesh.replica 2 --mesh.tensor 2 --optimizer gossip"),
+        # XLA has aborted on the embedding's lookup in this mesh.
+        ("qwen3_5_moe", "--mesh.replica 2 --mesh.tensor 2 --optimizer gossip"),
+        campaign("qwen3_5", "--mesh.replica 2 --mesh.fsdp 2 --optimizer gossip"),
         campaign("gpt_oss", "--mesh.replica 2 --optimizer gossip"),
         campaign("gemma4", "--mesh.replica 2 --optimizer gossip"),
         campaign("gpt_oss", "--mesh.fsdp 2 --mesh.tensor 2"),
