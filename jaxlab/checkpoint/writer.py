@@ -160,7 +160,7 @@ class _Peers:
         self.announce(_attempt(lambda: token))
         own = _attempt(write)
         rest = [_receive(f"{self._key}/{i}", delete=True) for i in self._others]
-        return [_unpack(receipt) for receipt in (own, *rest)]
+        return [tuple(_unpack(receipt)) for receipt in (own, *rest)]
 
 
 def _attempt(work: Callable[[], Any]) -> str:

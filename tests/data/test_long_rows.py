@@ -59,7 +59,7 @@ def test_an_epoch_has_the_predictions_of_ordinary_packing(
     options |= dict(pack_len=PACK_LEN, shards=shards)
     assert count_predictions(data.eval_batches(ids, **options)) == expected
     training = data.train_batches(
-        ids, seed=0, accumulate=accumulate, epochs=1, **options
+        ids, seed=0, accumulate=accumulate, epochs=1.0, **options
     )
     batches = [training[step] for step in range(6)]
     assert count_predictions(batches) == expected

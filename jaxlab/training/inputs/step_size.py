@@ -76,7 +76,7 @@ def _fit_step(run: config.Run, tokens: data.Tokens, lengths: range) -> config.Ru
     common = max(lengths[0], *map(_find_common_length, corpora))
     rounded = round_up(common, resolve.LENGTH_MULTIPLE)
     large = _with_step(run, run.batch_size, rounded if rounded < run.seq_len else None)
-    large = _halve_batch(large, tokens, target=0)
+    large = _halve_batch(large, tokens, target=0.0)
     if not target or _count_steps(large, tokens) >= AMPLE_STEPS:
         return large
 
