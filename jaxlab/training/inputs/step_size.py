@@ -173,5 +173,5 @@ def _rank(run: config.Run, tokens: data.Tokens, target: float) -> tuple[float, f
     length = rows.get_usual_length(run)
     flops = build_model(run.model, tokens.tokenizer.vocab_size).flops
     tokens_per_epoch = steps * run.batch_size * length
-    excess = max(TOLERANCE * steps - math.ceil(target), 0)
+    excess = max(TOLERANCE * steps - math.ceil(target), 0.0)
     return excess, tokens_per_epoch * (flops(length) if flops else 1)
