@@ -207,7 +207,8 @@ def _sum_dpo_loss(
     constant = outputs._replace(values=jax.lax.stop_gradient(outputs.values))
     log_odds_bt, chosen_bt = _score_pairs(constant, targets, mask_bt, manual)
     margin_bt = beta * (log_odds_bt - targets.reference)
-    reward_bt = beta * (chosen_bt - targets.chosen_reference)
+    is_known = targets.chosen_reference is not None
+    reward_bt = beta * (chosen_bt - (targets.chosen_reference if is_known else jnp.nan))
 
     def sum_losses(logits, targets_bt, weights_bt, axis=-1):
         nll_bt, _ = cross_entropy(logits, targets_bt, manual, axis)

@@ -36,7 +36,7 @@ class PairTargets(NamedTuple):
     tokens: Any  # int32, the token after each input
     pairs: Any  # int32, the pair's index in its token file; -1 for padding
     reference: Any  # float32, the pair's log-odds under the reference model, or 0
-    chosen_reference: Any  # float32, likewise its chosen answer's log-probability
+    chosen_reference: Any = None  # likewise its chosen answer's log-probability
 
 
 class Format(NamedTuple):
