@@ -22,7 +22,7 @@ from jaxlab.parallel.mesh import constrain
 
 
 class KeysAndValues(NamedTuple):
-    """What a layer without a cache passes to those that share its keys and values."""
+    """A layer's keys and values, for the later layers that share them."""
 
     k_btke: Array
     v_btke: Array
@@ -64,7 +64,8 @@ class Attention(nn.Module):
             sinks_h = get_param(self, "sinks", zeros, shape, (None,), x_btd.dtype)
             options["sinks_h"] = sinks_h
         if isinstance(cache, KeysAndValues):
-            kv, cache = cache, None
+            kv = cache
+            cache = None
 
         def attend(
             window: int | None, q_bthe: Array, kv: Any, cache: Any

@@ -49,7 +49,8 @@ class MLP(nn.Module):
             if sizes.fused:
                 gate, up = jnp.split(project("gate_up", 2 * sizes.width), 2, axis=-1)
             else:
-                gate, up = project("gate"), project("up")
+                gate = project("gate")
+                up = project("up")
             h_btf = recompute(lambda gate, up: activation(gate) * up)(gate, up)
         else:
             h_btf = recompute(nn.gelu)(project("up"))

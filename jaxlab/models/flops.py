@@ -26,12 +26,12 @@ def train_flops_per_token(model: Any, length: int) -> float:
     assert model.vocab
     width = model.width
     # A layer's own input has a projection of the embedding, a gate and an output.
-    products = width * (model.vocab + 3 * model.layers * model.layer_inputs)
+    multiply_adds = width * (model.vocab + 3 * model.layers * model.layer_inputs)
     for layer in model.list_layers():
-        products += _count_mixer(layer.mixer, width, length)
-        products += _count_feed_forward(layer.feed_forward, width)
+        multiply_adds += _count_mixer(layer.mixer, width, length)
+        multiply_adds += _count_feed_forward(layer.feed_forward, width)
     # A multiply-add is 2 FLOPs, and the backward pass costs two forward passes.
-    return float(6 * products)
+    return float(6 * multiply_adds)
 
 
 def _count_mixer(sizes: AttentionSizes | DeltaSizes, width: int, length: int) -> int:

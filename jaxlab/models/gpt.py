@@ -40,7 +40,7 @@ from jaxlab.parallel.mesh import constrain
 
 
 class _Context(NamedTuple):
-    """What the layers get besides the residual stream and their cache."""
+    """The inputs that are common to all layers of a forward pass."""
 
     tables: tuple[rotary.RopeTables | None, ...]
     """The tables of each of `_list_ropes`."""

@@ -136,7 +136,7 @@ MULTIMODAL_TEXT_DEFAULTS: dict[str, dict[str, Any]] = {
     "Qwen3_5ForConditionalGeneration": {"architectures": ["Qwen3_5ForCausalLM"]},
     "Qwen3_5MoeForConditionalGeneration": {"architectures": ["Qwen3_5MoeForCausalLM"]},
     "Gemma4ForConditionalGeneration": {"architectures": ["Gemma4ForCausalLM"]},
-    # Its `model_type` says whether it is Mistral or Ministral 3.
+    # Its `model_type` specifies whether it is Mistral or Ministral 3.
     "Mistral3ForConditionalGeneration": {"architectures": [], "model_type": "mistral"},
     "Gemma3ForConditionalGeneration": {
         "architectures": ["Gemma3ForCausalLM"],

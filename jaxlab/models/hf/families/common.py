@@ -1,4 +1,4 @@
-"""What a family declares, and the fields that most families name alike."""
+"""Defines `Family`, and converts the config fields that most families share."""
 
 from collections.abc import Callable
 from typing import Any, Literal, NamedTuple
@@ -26,7 +26,7 @@ class Family(NamedTuple):
     stores_norms_less_one: Callable[[str], bool] = lambda name: False
     """Whether the norm with this weight name scales by 1 + its tensor."""
     fused_experts: Literal["halves", "interleaved"] | None = None
-    """How one tensor holds the gates and values of all experts; see `fused_experts`."""
+    """The layout of the tensor with all experts' gate and up projections."""
 
 
 def read_model(config: Fields, blocks: list[LayerSizes], **others: Any) -> GPT:
