@@ -46,7 +46,6 @@ from benchmarks.health.support.simulated import (
 from jaxlab.cli import run_main
 from jaxlab.health.supervisor.context import Settings
 from jaxlab.health.supervisor.detection import Memory
-from jaxlab.health.supervisor.repeated_hang import Experience
 from jaxlab.system.flags import parse_options
 
 NUM_FAULTS = 20
@@ -224,11 +223,11 @@ def measure_healthy_job(seed: int) -> dict[str, bool]:
     ]
     longest = max(stall.seconds for stall in stalls) + program.step_time
     row = {"loop": longest > compute_watchdog(program), "given up": False}
-    arms = {"defaults": Experience(), "impatient": Experience(ended_at_step=0)}
-    for arm, experience in arms.items():
+    arms = {"defaults": Memory({}), "impatient": Memory({}, hung_at_step=0)}
+    for arm, memory in arms.items():
         job = Lifetime(program, [])
         job.faults = list(stalls)
-        *_, last = run_decisions(job, Settings(), Memory({}, experience=experience))
+        *_, last = run_decisions(job, Settings(), memory)
         row[arm] = last.job.generation > 0
         row["given up"] |= job.events[-1]["event"] != "done"
     return row

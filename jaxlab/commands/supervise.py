@@ -14,6 +14,7 @@ import dataclasses
 import functools
 import json
 import math
+import re
 import signal
 import sys
 import time
@@ -33,6 +34,10 @@ from jaxlab.system.package import jaxlab_command
 PlanSizes = Callable[[SlotDevices], dict[int, list[str]]]
 STOP_SIGNALS = (SIGTERM, SIGINT, SIGHUP, SIGUSR1, SIGUSR2)
 """Signals that request a graceful stop."""
+REPLACED_BY_TIMEOUT = re.compile(
+    r"--detect\.(stall.(alone|first)|\w+.limit|uninstrumented.timeout)"
+    r"|--recovery\.(pause|standstill)"
+)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -96,8 +101,8 @@ class Options:
     program, to locate slow devices, and slow links that TCP does not use
     """
     timeout: float = math.inf
-    """seconds without a step, or without output if there is no monitor, after which
-    the job is restarted. It must cover start-up and pauses; inf: learn their lengths
+    """seconds in one step or phase, or without output if there is no monitor, after
+    which the job is restarted. It must cover start-up and pauses; inf: learn them
     """
     standby: bool = False
     """restart sooner: keep a second process for each rank, which has done the imports
@@ -154,6 +159,8 @@ def main(arguments: list[str]) -> None:
         parse_options(Limits, ["--help"], prog)
     else:
         split = arguments.index("--") if "--" in arguments else len(arguments)
+        for match in filter(None, map(REPLACED_BY_TIMEOUT.match, arguments[:split])):
+            raise ConfigError(f"{match[0]} is gone; pass --timeout SECONDS instead")
         schema = Options if {"-h", "--help"} & {*arguments[:split]} else _All
         # With an instance as defaults, the options record which limits the user set.
         options = parse_options(schema, arguments[:split], prog, schema())

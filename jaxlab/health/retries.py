@@ -40,7 +40,7 @@ class Attempt(NamedTuple):
     has_stepped: bool = False
     """Whether its monitor has reported a complete step."""
     stalled: float = 0.0
-    """The seconds for which a step had hung in host code when it was ended."""
+    """The seconds without progress after which it was ended as hung."""
 
 
 class Failure(NamedTuple):

@@ -9,10 +9,9 @@ current generation. Unused slots are spares. To *evict* a slot is to restart the
 without it. It becomes a spare again once it has passed a test, because machines get
 repaired and diagnoses can be wrong. `retries` has the rule for giving up.
 
-A restart has a cost, and most stalls end by themselves. So live ranks are killed only
-once their fault has cost more than a restart would (the ski-rental rule). Unless the
-program declares checkpoints, the fault must also have lasted `evict_after`. A job that
-has hung before does not wait that long; see `supervisor.repeated_hang`.
+A hang is ended at the deadline of `supervisor.deadline`. Slow ranks are killed only
+once they have cost more than a restart would (the ski-rental rule). Unless the program
+declares checkpoints, the slowdown must also have lasted `evict_after`.
 
 A crash or hang restarts the job in place. A slot is evicted only for a fault that a
 restart does not cure: a slowdown, a dead link, corruption, or a failure that repeats.
@@ -35,15 +34,6 @@ from jaxlab.health.retries import Attempt, Retries
 from jaxlab.health.types import Diagnosis, Kind
 from jaxlab.system.auto import AutoFields, auto, is_auto
 
-Certainty = Literal["open", "tentative", "certain", "final"]
-"""The detectors' knowledge of whether a fault will end by itself.
-
-- "open": they have none, so the policy compares it with the program's earlier stalls.
-- "tentative": it is within a timeout, and causes no restart.
-- "certain": it has outlasted its phase's patience, and is ended once that pays.
-- "final": it has exceeded a timeout or cannot end any more, and is ended at once.
-"""
-
 
 class Slot(NamedTuple):
     """Capacity for one worker process on a host."""
@@ -63,7 +53,6 @@ class Suspicion(NamedTuple):
     """The time of its first diagnosis."""
     sightings: int = 1
     """The number of consecutive diagnoses."""
-    certainty: Certainty = "open"
 
 
 class Job(NamedTuple):
@@ -88,8 +77,6 @@ class Job(NamedTuple):
     """Times of all evictions, including those of readmitted slots."""
     has_checkpoints: bool = False
     """Whether the program has declared a checkpoint, in any generation."""
-    patience: float = 0.0
-    """Twice the seconds of the longest stall in a step that has ended by itself."""
     retries: Retries = Retries()
     probation: tuple[Slot, ...] = ()
     """Readmitted slots with which the job has not yet run at its healthy speed."""
@@ -133,17 +120,10 @@ class SteerConfig(AutoFields):
     """minimum net speedup, as a fraction, for which a straggler is evicted"""
     settle: float = 0.2
     """seconds for which a hang must persist, so that newer reports confirm it"""
-    pause: float = auto(7200.0)
-    """timeout in seconds while all ranks pause outside a collective, as for an
-    evaluation; the job then restarts on the same slots
-    """
-    standstill: float = auto(300.0)
-    """timeout in seconds while all ranks are stopped by a signal, or stuck in a
-    collective with working links; the job then restarts on the same slots
-    """
-    evict_after: float = 180.0
-    """minimum seconds of a hang or slowdown before a restart, if the program declares
-    no checkpoints or hangs at the same step again. 0: restart whatever the cost
+    evict_after: float = auto(180.0)
+    """minimum seconds of a slowdown before a restart, if the program declares no
+    checkpoints; 0: restart whatever the cost. If set, it also ends a rank that is
+    frozen, or hangs while the others wait in a step, after so many seconds
     """
     grow_after: float = 0.0
     """seconds for which more slots must have been usable before the job restarts on
@@ -182,15 +162,12 @@ class Situation(NamedTuple):
     """The seconds that a restart would take to get back to `step`."""
     attempt: Attempt | None = None
     """This generation; by default it has reached `step`, where 0 means unknown."""
-    certainty: Certainty = "open"
+    is_final: bool = False
+    """Whether the fault is past its deadline, or cannot end by itself."""
 
 
 CONTINUE = Action("continue")
 SLOW_KINDS = {Kind.NONCOMM_SLOW, Kind.COMM_SLOW}
-MAX_HANG_WAIT_S = 1800.0
-"""Seconds after which a hang is taken to be permanent, however costly a restart is."""
-PATIENCE_GROWTH = 4
-"""Factor by which the wait grows when a restart has led to the same hang."""
 REPORT_PAUSE_S = 20.0
 """Seconds beyond the hang timeout after which a pause of all ranks is reported."""
 HOUR_S = 3600
@@ -208,21 +185,20 @@ def choose_recovery(
     config: SteerConfig | None = None,
 ) -> tuple[Job, Action]:
     """Returns the new state and the action for a diagnosis of this generation."""
-    now, step, slowdown, restart_cost, attempt, certainty = situation
+    now, step, _, _, attempt, is_final = situation
     config = config or SteerConfig()
     if attempt is None:
         launched_at = job.restarts[-1][0] if job.restarts else 0.0
         attempt = Attempt(now - launched_at, step or None, is_blind=not step)
     if diagnosis.kind == Kind.HEALTHY:
-        return _clear_suspicion(job, now, config), CONTINUE
-    job = _update_suspicion(job, diagnosis, now, certainty)
+        return job._replace(suspicion=None, asked=""), CONTINUE
+    job = _update_suspicion(job, diagnosis, now)
     if diagnosis.kind in SLOW_KINDS:
-        return _handle_slowdown(job, now, slowdown, restart_cost, config)
+        return _handle_slowdown(job, situation, config)
     if diagnosis.kind == Kind.CRASH:
         job, action = _handle_crash(job, diagnosis, attempt, now, config)
     else:
-        attempt = attempt._replace(stalled=_measure_stall(job, now))
-        job, action = _handle_hang(job, attempt, now, restart_cost, config)
+        job, action = _handle_hang(job, attempt, now, is_final, config)
     if action.kind != "restart":
         return job, action
     return limit_restart(job, action, attempt, now, config)
@@ -256,13 +232,13 @@ def _get_suspicion(job: Job) -> Suspicion:
 
 
 def _handle_hang(
-    job: Job, attempt: Attempt, now: float, restart_cost: float, config: SteerConfig
+    job: Job, attempt: Attempt, now: float, is_final: bool, config: SteerConfig
 ) -> tuple[Job, Action]:
     """Confirms and locates a hang, freeze or corruption, and restarts when due."""
-    fault, since, sightings, certainty = _get_suspicion(job)
+    fault, since, sightings = _get_suspicion(job)
     reason = str(fault)
     has_settled = bool(job.asked) or now - since >= config.settle
-    is_confirmed = certainty == "final" or (sightings >= config.confirm and has_settled)
+    is_confirmed = is_final or (sightings >= config.confirm and has_settled)
     if not is_confirmed or fault.kind == Kind.UNKNOWN:
         return job, CONTINUE
     if fault.kind == Kind.COMM_HANG and not fault.links and job.asked != "probe":
@@ -273,7 +249,10 @@ def _handle_hang(
         faulty = ()
     if fault.kind == Kind.CORRUPT:
         return _restart_without(job, faulty, now, config, reason)
-    if not _has_hung_too_long(job, attempt, now, restart_cost, config):
+    has_own_limit = not (
+        is_auto(config, "evict_after") or _affects_all_ranks(job, fault)
+    )
+    if not (is_final or (has_own_limit and now - since >= config.evict_after)):
         return job, CONTINUE
     if fault.kind == Kind.COMM_HANG and faulty:  # the probe has found a dead link
         return _restart_without(job, faulty, now, config, reason)
@@ -282,40 +261,6 @@ def _handle_hang(
     is_in_loop = fault.kind == Kind.NONCOMM_HANG and attempt.has_stepped
     may_be_own = is_in_loop and failures < config.without_progress
     return _restart_in_place(job, faulty, attempt, may_be_own, now, config)
-
-
-def _has_hung_too_long(
-    job: Job, attempt: Attempt, now: float, restart_cost: float, config: SteerConfig
-) -> bool:
-    """Returns whether the suspected hang is to be ended."""
-    fault, since, _, certainty = _get_suspicion(job)
-    if certainty in ("tentative", "final"):
-        return certainty == "final"
-    seconds = now - since
-    patience = 0.0
-    if _is_stall_in_step(job):
-        patience = _compute_patience(job, attempt, config)
-    if _affects_all_ranks(job, fault):
-        field = _select_timeout(job, patience, config)
-        if seconds < getattr(config, field):
-            return False
-        if not is_auto(config, field):
-            return True
-    cost = min(restart_cost, MAX_HANG_WAIT_S)
-    if config.evict_after and seconds < patience:
-        return False
-    return _has_cost_a_restart(job, now, seconds, cost, config)
-
-
-def _select_timeout(job: Job, patience: float, config: SteerConfig) -> str:
-    """Returns the field of `config` that limits a hang of all ranks."""
-    if _get_suspicion(job).diagnosis.kind != Kind.NONCOMM_HANG:
-        return "standstill"
-    # It may be an undeclared evaluation. A restart shows that, if it loses little.
-    has_long_stalls = patience >= config.evict_after
-    if job.has_checkpoints and not has_long_stalls and is_auto(config, "pause"):
-        return "standstill"
-    return "pause"
 
 
 def _has_cost_a_restart(
@@ -333,60 +278,6 @@ def _has_cost_a_restart(
     if is_short and not job.has_checkpoints:  # the cost is then only a guess
         return False
     return lost >= cost
-
-
-def _is_stall_in_step(job: Job) -> bool:
-    """Returns whether the suspicion is a hang in host code, outside any phase."""
-    if job.suspicion is None or job.suspicion.certainty != "open":
-        return False
-    return job.suspicion.diagnosis.kind == Kind.NONCOMM_HANG
-
-
-def _measure_stall(job: Job, now: float) -> float:
-    """Returns the seconds of the current stall in a step; 0 for any other fault."""
-    return now - _get_suspicion(job).since if _is_stall_in_step(job) else 0.0
-
-
-def _compute_patience(job: Job, attempt: Attempt, config: SteerConfig) -> float:
-    """Returns for how many seconds a stall in a step may be the program's own work.
-
-    That is usually `job.patience`. If a restart has already ended a stall at this very
-    step, the stall may be a long piece of work, so the wait grows by `PATIENCE_GROWTH`.
-    Hangs that were ended at other steps have no effect.
-    """
-    repeats = retries.list_repeats(job.retries, attempt)
-    waited = max((x.attempt.stalled for x in repeats), default=0.0)
-    if not waited:
-        return job.patience
-    longer = min(PATIENCE_GROWTH * waited, MAX_HANG_WAIT_S)
-    return max(job.patience, config.evict_after, longer)
-
-
-def record_slow_start(job: Job, extra_seconds: float) -> Job:
-    """Raises the job's patience if a stall has come back as a slow start-up.
-
-    Suppose that a restart has ended a stall, and the next start-up takes
-    `extra_seconds` longer than the one before. If that is at least as long as the stall
-    had lasted, the stall is taken to be the program's own work, which has now finished.
-    Later stalls may then last twice `extra_seconds`.
-    """
-    failures = job.retries.failures
-    if failures and 0 < failures[-1].attempt.stalled <= extra_seconds:
-        return _record_stall(job, extra_seconds, MAX_HANG_WAIT_S)
-    return job
-
-
-def _record_stall(job: Job, seconds: float, limit: float) -> Job:
-    """Lets later stalls last twice as long as one that has ended by itself."""
-    return job._replace(patience=max(job.patience, min(2 * seconds, limit)))
-
-
-def _clear_suspicion(job: Job, now: float, config: SteerConfig) -> Job:
-    limit = MAX_HANG_WAIT_S
-    if job.suspicion and _affects_all_ranks(job, job.suspicion.diagnosis):
-        limit = config.evict_after  # an evaluation says little about one rank's stalls
-    job = _record_stall(job, _measure_stall(job, now), limit)
-    return job._replace(suspicion=None, asked="")
 
 
 def decide_growth(
@@ -410,11 +301,11 @@ def should_report(job: Job, now: float = 0.0) -> bool:
     """
     if job.suspicion is None:
         return False
-    diagnosis, since, sightings, _ = job.suspicion
+    diagnosis, since, sightings = job.suspicion
     if diagnosis.kind in SLOW_KINDS:
         return True
     if _affects_all_ranks(job, diagnosis):
-        is_long = now - since >= max(REPORT_PAUSE_S, job.patience)
+        is_long = now - since >= REPORT_PAUSE_S
         return is_long or diagnosis.kind == Kind.FROZEN
     return sightings > 1 and bool(diagnosis.ranks or diagnosis.links)
 
@@ -423,14 +314,12 @@ def _affects_all_ranks(job: Job, diagnosis: Diagnosis) -> bool:
     return diagnosis.scope == "all" or len(diagnosis.ranks) == len(job.members)
 
 
-def _update_suspicion(
-    job: Job, diagnosis: Diagnosis, now: float, certainty: Certainty
-) -> Job:
+def _update_suspicion(job: Job, diagnosis: Diagnosis, now: float) -> Job:
     """Counts a diagnosis as another sighting of the suspected fault, or a new one."""
-    new = Suspicion(diagnosis, now, 1, certainty)
+    new = Suspicion(diagnosis, now)
     if job.suspicion is None:
         return job._replace(suspicion=new, asked="")
-    last, since, sightings, _ = job.suspicion
+    last, since, sightings = job.suspicion
     is_same = (last.kind, last.ranks) == (diagnosis.kind, diagnosis.ranks)
     if is_same and last.scope == "all" and not diagnosis.links:
         diagnosis = diagnosis._replace(scope="all")  # keep the probe's finding
@@ -442,7 +331,7 @@ def _update_suspicion(
         is_same = True
         diagnosis = diagnosis if _is_located(diagnosis) else last
     if is_same:
-        suspicion = Suspicion(diagnosis, since, sightings + 1, certainty)
+        suspicion = Suspicion(diagnosis, since, sightings + 1)
         return job._replace(suspicion=suspicion)
     asked = job.asked if last.kind == diagnosis.kind else ""
     return job._replace(suspicion=new, asked=asked)
@@ -453,10 +342,11 @@ def _is_located(diagnosis: Diagnosis) -> bool:
 
 
 def _handle_slowdown(
-    job: Job, now: float, slowdown: float, restart_cost: float, config: SteerConfig
+    job: Job, situation: Situation, config: SteerConfig
 ) -> tuple[Job, Action]:
     """Locates a slowdown, then reorders or evicts if that speeds up the job."""
-    fault, since, _, certainty = _get_suspicion(job)
+    now, _, slowdown, restart_cost, _, is_final = situation
+    fault, since, _ = _get_suspicion(job)
     reason = str(fault)
     if not _is_located(fault):
         # Step times alone cannot distinguish a straggler from a slow link.
@@ -469,7 +359,7 @@ def _handle_slowdown(
     # The job runs at 1 / slowdown of its healthy speed, and loses the rest.
     lost = (now - since) * (1 - 1 / max(slowdown, 1.0))
     pays = _has_cost_a_restart(job, now, lost, restart_cost, config)
-    if not (pays or certainty == "final") or _has_used_restarts(job, now, config):
+    if not (pays or is_final) or _has_used_restarts(job, now, config):
         return job, CONTINUE  # a slow job still finishes
     if fault.scope == "point":
         return job, Action("reorder", reason, job.members, (), fault.links)

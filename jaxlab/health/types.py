@@ -23,8 +23,6 @@ from typing import NamedTuple
 
 import numpy as np
 
-from jaxlab.system.auto import AutoFields, auto
-
 
 class Kind(enum.StrEnum):
     """The kind of fault in a `Diagnosis`."""
@@ -172,36 +170,19 @@ class Window(NamedTuple):
 
 
 @dataclass(frozen=True)
-class DetectConfig(AutoFields):
-    """Timeouts and thresholds of the fault detectors.
-
-    The supervisor learns how long start-up, compilation and pauses take. A timeout
-    that you set for one of them replaces that. The defaults apply only to a new phase,
-    and count only the time without a sign of progress.
-    """
+class DetectConfig:
+    """Thresholds at which the detectors report a fault."""
 
     stall_min: float = 1.5
-    """minimum hang timeout: seconds without progress that a step may always take"""
-    stall_factor: float = auto(12.0)
-    """hang timeout as a multiple of the median step time"""
-    stall_alone: float = 4.0
-    """multiplier of a timeout while no rank is known to be waiting for another"""
-    stall_first: float = auto(1800.0)
-    """hang timeout in seconds until the median step time is known"""
+    """seconds that a step may always take before it is reported as hung"""
+    stall_factor: float = 12.0
+    """the same as a multiple of the median step time"""
     silent_after: float = 1.0
     """heartbeat timeout in seconds for a process that also makes no progress or is
     stopped by a signal; it is then reported as frozen
     """
     heartbeat_after: float = 10.0
     """heartbeat timeout in seconds after which any process is reported as frozen"""
-    starting_limit: float = auto(1800.0)
-    """timeout in seconds for idle ranks in start-up or compilation"""
-    checkpoint_limit: float = auto(600.0)
-    """timeout in seconds for saving a checkpoint"""
-    evaluation_limit: float = auto(1800.0)
-    """timeout in seconds for an evaluation"""
-    other_limit: float = auto(300.0)
-    """timeout in seconds for any other pause"""
     min_slowdown: float = 0.1
     """smallest slowdown that can raise an alarm, as a fraction of the median step"""
     link_ratio: float = 3.0
@@ -210,11 +191,6 @@ class DetectConfig(AutoFields):
     """expected standard deviation of the log latency of healthy links"""
     link_false_alarms: float = 1e-3
     """false alarm probability for healthy, log-normal links with `link_spread`"""
-
-    uninstrumented_timeout: float = auto(900.0)
-    """hang timeout for uninstrumented programs: seconds without output while a rank
-    is idle. Unless you set it, the other ranks must also be seen to wait for that one
-    """
     slow_unreported: float = 60.0
     """seconds for which a rank of an uninstrumented program must be starved of CPU,
     and slow the job down, before it is evicted

@@ -54,7 +54,7 @@ def fail_in_turn(job, kind, *failures):
     for number, (rank, attempt) in enumerate(failures):
         fault, now = diagnose(kind, (rank,)), 100.0 * number
         job, action = choose_recovery(
-            job, fault, Situation(now, 1, 1.0, 0.0, attempt, "final"), config
+            job, fault, Situation(now, 1, 1.0, 0.0, attempt, True), config
         )
         assert action.kind == "restart"
         job = apply_restart(job, action, now, 1)
@@ -213,41 +213,19 @@ def test_pause_of_all_ranks_evicts_none(job, diagnosis):
     for now in range(0, 7200, 60):
         job, action = choose_recovery(job, diagnosis, Situation(float(now), 10))
         assert action.kind == "continue" and not should_report(job)
-    _, action = choose_recovery(job, diagnosis, Situation(7200.0, 10))
+    _, action = choose_recovery(job, diagnosis, Situation(7200.0, 10, is_final=True))
     assert (action.kind, action.members, action.evict) == ("restart", slots, ())
 
 
-@pytest.mark.parametrize(
-    ("kind", "field"), [(Kind.NONCOMM_HANG, "pause"), (Kind.FROZEN, "standstill")]
-)
-@pytest.mark.parametrize("has_checkpoints", [False, True])
-@pytest.mark.parametrize("seconds", [10.0, 2000.0])
-def test_timeout_of_the_user_is_obeyed_whatever_the_cost(
-    kind, field, has_checkpoints, seconds
-):
-    job = Job(SLOTS[:1], has_checkpoints=has_checkpoints, patience=60.0)
-    config = SteerConfig(**{field: seconds})
-    for now, expected in (
-        (0.0, "continue"),
-        (seconds - 1, "continue"),
-        (seconds, "restart"),
-    ):
-        job, action = choose_recovery(
-            job, diagnose(kind, (0,)), Situation(now, 10, 1.0, 900.0), config
-        )
-        assert action.kind == expected
-
-
-def test_fully_stopped_job_is_reported_and_awaited():
-    job, action = decide_repeatedly(diagnose(Kind.FROZEN, (0, 1, 2, 3)), 299)
+def test_fully_stopped_job_is_reported_and_awaited_until_its_deadline():
+    frozen = diagnose(Kind.FROZEN, (0, 1, 2, 3))
+    job, action = decide_repeatedly(frozen, 299)
     assert action.kind == "continue" and should_report(job)
-    _, action = decide_repeatedly(
-        diagnose(Kind.FROZEN, (0, 1, 2, 3)), 1, job, now=301.0
-    )
+    _, action = choose_recovery(job, frozen, Situation(301.0, 10, is_final=True))
     assert (action.kind, action.members) == ("restart", SLOTS)
 
 
-def test_long_collective_with_working_links_is_awaited():
+def test_long_collective_with_working_links_is_awaited_until_its_deadline():
     hang = diagnose(Kind.COMM_HANG, scope="none")
     job, action = decide_repeatedly(hang)
     assert action.kind == "probe" and not should_report(job)
@@ -257,7 +235,7 @@ def test_long_collective_with_working_links_is_awaited():
     assert action.kind == "continue" and not should_report(job)
     job, action = decide_repeatedly(hang, 290, job, now=2.0)
     assert action.kind == "continue" and not should_report(job)
-    _, action = decide_repeatedly(hang, 1, job, now=301.0)
+    _, action = choose_recovery(job, hang, Situation(301.0, 10, is_final=True))
     assert (action.kind, action.members, action.evict) == ("restart", SLOTS, ())
 
 
@@ -388,9 +366,6 @@ def first_restart(diagnosis, cost, slowdown=1.0, job=JOB):
 @pytest.mark.parametrize(
     ("kind", "slowdown", "cost", "seconds"),
     [
-        (Kind.NONCOMM_HANG, 1.0, 20.0, 180),
-        (Kind.FROZEN, 1.0, 600.0, 600),
-        (Kind.NONCOMM_HANG, 1.0, 9000.0, 1800),  # it will not end by itself
         (Kind.NONCOMM_SLOW, 2.0, 20.0, 180),
         (Kind.NONCOMM_SLOW, 2.0, 1200.0, 2400),  # half of the time is lost
         (Kind.CRASH, 1.0, 600.0, 0),
@@ -409,8 +384,9 @@ def test_probed_location_outlasts_the_wait():
     job, _ = choose_recovery(
         job, diagnose(Kind.COMM_HANG, (2,), scope="row"), Situation(2.0)
     )
-    now, action = first_restart(hang, 0.0, job=job)
-    assert (now, action.evict) == (180, (SLOTS[2],))
+    job, _ = decide_repeatedly(hang, 100, job, config=SteerConfig(), now=3.0)
+    _, action = choose_recovery(job, hang, Situation(120.0, 10, is_final=True))
+    assert action.evict == (SLOTS[2],)
 
 
 def test_job_grows_once_the_missing_slots_have_cost_a_restart():

@@ -1088,7 +1088,7 @@ def read_island_loop() -> dict[str, Any]:
 def read_recovered_job() -> dict[str, Any]:
     """Returns `read_health`'s values, the job's faults, and the phases' lengths."""
     from jaxlab.health import steer
-    from jaxlab.health.supervisor.phases.history import load_lengths
+    from jaxlab.health.supervisor.history import load_lengths
 
     folder = Path("runs/supervised/health")
     job = steer.from_json(json.loads((folder / "job.json").read_text()))

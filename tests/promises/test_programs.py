@@ -21,6 +21,11 @@ RELEASED = json.loads((HERE / "last_release.json").read_text())
 
 BREAKS: dict[str, tuple[str, ...]] = {
     "`JAX_CUDA_VISIBLE_DEVICES`": ("JAX_CUDA_VISIBLE_DEVICES is gone",),
+    "One deadline ends a hang": (
+        r"--detect.(stall-alone|stall-first|\w+-limit|uninstrumented-timeout) is gone",
+        r"--recovery.(pause|standstill) is gone",
+        r"health.DetectConfig",
+    ),
 }
 """By the changelog's words for a break, patterns for the lines of `broken`."""
 

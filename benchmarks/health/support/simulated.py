@@ -329,7 +329,7 @@ def supervise(
     for job in jobs:
         for state in run_decisions(job, settings, Memory(lengths)):
             if isinstance(state.stage, Finished):
-                lengths = state.detectors.phases.lengths
+                lengths = state.detectors.watch.longest
 
 
 def simulate(program: Program, *faults: Fault) -> Cluster:

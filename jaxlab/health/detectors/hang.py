@@ -21,6 +21,10 @@ from jaxlab.health.types import (
     format_list,
 )
 
+NEW_PHASE_S = 1800.0
+"""The timeout of a phase whose usual length is not known."""
+_ALONE_FACTOR = 4
+"""Multiplies a timeout while no rank is known to be waiting for another."""
 _SILENCE_RATIO = 2
 """A frozen rank's silence over the shortest one. The test is relative because all
 heartbeats stop together when every rank runs code that holds the GIL."""
@@ -31,7 +35,7 @@ _MIN_AGE_S = 1e-9
 def stall_limit(baseline: Baseline, cfg: DetectConfig) -> float:
     """Returns the hang timeout of a step, in seconds."""
     if not math.isfinite(baseline.step):
-        return cfg.stall_first
+        return NEW_PHASE_S
     return max(cfg.stall_min, cfg.stall_factor * baseline.step)
 
 
@@ -60,7 +64,7 @@ def detect_stall(
 
     `board` is the status of all ranks, `now` the time in seconds on the same clock, and
     `baseline` provides the median step time. One status cannot tell a slow pause from a
-    hung one, so pauses get the fixed limits of `cfg`. With `steps_only` they get none,
+    hung one, so pauses get 30 minutes. With `steps_only` they get none,
     and nor do start-up and the first steps.
 
     Returns:
@@ -85,7 +89,7 @@ def detect_stall(
     overdue = running & (age > limits)
     entered = board.enter_seq > board.exit_seq
     silent_limit = np.where(
-        board.phase == Phase.STARTING, cfg.starting_limit, cfg.heartbeat_after
+        board.phase == Phase.STARTING, NEW_PHASE_S, cfg.heartbeat_after
     )
     if (running & entered).any():  # some rank is waiting
         silent_limit[overdue] = cfg.silent_after
@@ -101,7 +105,7 @@ def detect_stall(
     pausing = (outside | inside & is_ahead) & ~overdue & (board.phase != Phase.STEP)
     hung = outside & overdue & ~board.stopped & ~_in_grace_period(board, inside, age)
     # If no rank waits in a collective, this may be an undeclared pause of all ranks.
-    if not inside.any() and (age < cfg.stall_alone * limits)[outside].all():
+    if not inside.any() and (age < _ALONE_FACTOR * limits)[outside].all():
         hung[:] = False
     if not (inside & ~pausing).any() and (pausing.any() or done.any()):
         # They may be in a non-JAX barrier, waiting for a paused rank, or past the loop.
@@ -145,10 +149,10 @@ def _select_limits(
     status: JobStatus, baseline: Baseline, cfg: DetectConfig, steps_only: bool
 ) -> np.ndarray:
     """Returns float[n]: each rank's hang timeout in its current phase."""
-    step = stall_limit(baseline, cfg)
-    pauses = cfg.checkpoint_limit, cfg.evaluation_limit, cfg.other_limit
-    # The entries are in the order of `Phase`.
-    limits = np.array([cfg.starting_limit, step, *pauses, np.inf])[status.phase]
+    limits = np.where(
+        status.phase == Phase.STEP, stall_limit(baseline, cfg), NEW_PHASE_S
+    )
+    limits[status.phase == Phase.DONE] = np.inf
     limits[np.isnan(status.heartbeat)] = np.inf
     if steps_only:
         limits[(status.phase != Phase.STEP) | math.isnan(baseline.step)] = np.inf

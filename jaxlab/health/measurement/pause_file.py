@@ -19,7 +19,7 @@ from jaxlab.system.files import write_bytes
 PAUSES_SUFFIX = ".pauses"
 """Appended to the path of a status file, names this file."""
 NUM_LENGTHS = 5
-"""Number of lengths that are kept for a phase; their median ignores two outliers."""
+"""Number of lengths that are kept for a phase, until the supervisor has read them."""
 MAX_NAMES = 32
 """Number of names whose lengths are kept, since every report carries them."""
 MAX_NAME_LENGTH = 60

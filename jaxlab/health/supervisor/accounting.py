@@ -1,6 +1,5 @@
 """Tracks a job's goodput, and the step that it has reached since each restart."""
 
-import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -26,8 +25,6 @@ class Account(NamedTuple):
     goodput: Goodput
     has_monitor: bool = False
     """Whether the program has opened a monitor, in any generation."""
-    startup: float = math.inf
-    """The seconds of the latest start-up."""
     open_restart: Downtime | None = None
     """The last restart's downtime so far, until the first step after it."""
     samples: Samples = {}
@@ -36,9 +33,6 @@ class Account(NamedTuple):
     metrics_at: float = 0.0
     stepped_at: float = 0.0
     first_step_at: float | None = None
-    extra_startup: float = 0.0
-    """The seconds by which the start-up exceeded the last one, if the job has resumed
-    right at the step that it had reached."""
 
     @property
     def step(self) -> int:
@@ -51,7 +45,6 @@ def start_generation(account: Account, size: int, now: float) -> Account:
     return Account(
         account.goodput,
         account.has_monitor,
-        account.startup,
         account.open_restart,
         samples=dict.fromkeys(range(size), ()),
         metrics_at=now,
@@ -74,8 +67,7 @@ def pop_window(
     logs = {rank: list(log) for rank, log in account.samples.items()}
     step = context.ranks.completed_step() if any(logs.values()) else None
     if step is not None and account.first_step_at is None:
-        first_step = min(log[0].step for log in logs.values() if log)
-        account = _end_startup(account, first_step, context)
+        account = account._replace(first_step_at=context.now)
     if (window := protocol.pop_window(logs)) is not None:
         account = _end_downtime(account, generation, context)
         account = _add_steps(account, window, context)
@@ -84,13 +76,6 @@ def pop_window(
         account = account._replace(goodput=goodput, stepped_at=context.now)
         logs = {rank: [x for x in log if x.step > step] for rank, log in logs.items()}
     return account._replace(samples=logs), window
-
-
-def _end_startup(account: Account, first_step: int, context: Context) -> Account:
-    startup = context.now - context.ranks.launched_at
-    if first_step > account.step:
-        account = account._replace(extra_startup=max(startup - account.startup, 0.0))
-    return account._replace(first_step_at=context.now, startup=startup)
 
 
 def _end_downtime(account: Account, generation: int, context: Context) -> Account:

@@ -18,7 +18,6 @@ the supervisor, and giving up, lead to `Finished` too.
 
 from collections.abc import Sequence
 
-from jaxlab.health import steer
 from jaxlab.health.supervisor import accounting, hardware_history, restarts, running
 from jaxlab.health.supervisor.actions import Effect
 from jaxlab.health.supervisor.context import Context, MissingReply
@@ -114,5 +113,4 @@ def _add_news(state: State, context: Context) -> State:
     has_saved = any("saved" in x for x in context.ranks.states.values())
     if has_saved and not state.is_adopted:  # else a restart's cost is unknown
         job = job._replace(has_checkpoints=True)
-    job = steer.record_slow_start(job, account.extra_startup)
     return state._replace(job=job, account=account, hardware=hardware)

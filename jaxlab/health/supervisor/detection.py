@@ -1,37 +1,29 @@
 """Runs the detectors of hangs and stragglers on the agents' reports."""
 
 import math
-from collections.abc import Mapping
 from typing import NamedTuple
 
 import numpy as np
 
-from jaxlab.health import steer
+from jaxlab.health import retries, steer
 from jaxlab.health.detectors import slow_link, straggler
 from jaxlab.health.detectors.baseline import init_baseline, update_baseline
-from jaxlab.health.detectors.hang import detect_stall
 from jaxlab.health.detectors.step_times.history import measure_excess
-from jaxlab.health.steer import Certainty, Job
+from jaxlab.health.steer import Job
 from jaxlab.health.supervisor import (
     accounting,
     debugger,
     exits,
+    hangs,
     profile_requests,
     uninstrumented,
-    watchdog,
 )
 from jaxlab.health.supervisor.accounting import Account
 from jaxlab.health.supervisor.actions import RecordDelays
 from jaxlab.health.supervisor.context import Context
-from jaxlab.health.supervisor.phases import tracker, undeclared
-from jaxlab.health.supervisor.phases.history import Lengths
-from jaxlab.health.supervisor.phases.stall import Hang
-from jaxlab.health.supervisor.repeated_hang import (
-    STALL_KINDS,
-    Experience,
-    RepeatedHang,
-    detect_repeated_hang,
-)
+from jaxlab.health.supervisor.deadline import LOOP_PHASES, Longest, Stakes
+from jaxlab.health.supervisor.hangs import Verdict
+from jaxlab.health.supervisor.stall import Stall, find_position
 from jaxlab.health.types import (
     Baseline,
     DetectConfig,
@@ -42,8 +34,6 @@ from jaxlab.health.types import (
     format_list,
     format_ms,
 )
-from jaxlab.system.auto import is_auto
-from jaxlab.system.durations import format_seconds
 
 WINDOW_PERIOD_S = 0.4
 """Minimum seconds between two runs of the straggler detector."""
@@ -56,14 +46,13 @@ _STARVATION_PROBE_S = 2.0
 class Memory(NamedTuple):
     """The detectors' knowledge of earlier generations."""
 
-    phase_lengths: Lengths
+    longest: Longest
     last_request_id: int = 0
     """The ids of profile requests must differ from those of earlier generations."""
-    restarted_phase: Mapping[int, str] = {}
-    """The phase whose hang last caused a restart, by the job's step at that time."""
     healthy_steps: tuple[tuple[int, float], ...] = ()
     """Each generation's number of processes and healthy step time, oldest first."""
-    experience: Experience = Experience()
+    hung_at_step: float = math.inf
+    """The step at which a restart has last ended a hang in the loop."""
 
 
 def expect_step_time(memory: Memory, n: int) -> float:
@@ -78,20 +67,11 @@ def expect_step_time(memory: Memory, n: int) -> float:
     return max(dict(memory.healthy_steps).get(n, last_step), last_step * last_n / n)
 
 
-class Verdict(NamedTuple):
-    """A diagnosis, and whether its fault may end by itself."""
-
-    diagnosis: Diagnosis
-    certainty: Certainty = "open"
-
-
 class Detectors(NamedTuple):
     """The state of one generation's detectors."""
 
     memory: Memory
-    phases: tracker.Phases
-    watchdog: watchdog.Watchdog
-    repeated_hang: RepeatedHang
+    watch: hangs.Watch
     profiles: profile_requests.Profiles
     baseline: Baseline
     stragglers: straggler.SlowState
@@ -102,8 +82,6 @@ class Detectors(NamedTuple):
     window_at: float = 0.0
     slow_fault: Diagnosis | None = None
     """The current slowdown, even if a hang has taken its place as the suspicion."""
-    phase_hang: Hang | None = None
-    transfers: undeclared.Transfers = undeclared.Transfers()
     polls: uninstrumented.Polls = uninstrumented.Polls()
     first_exit: exits.FirstExit | None = None
     paused_until: float = -math.inf
@@ -140,9 +118,7 @@ def init_detectors(
     is_on_probation = not set(job.probation).isdisjoint(job.members)
     return Detectors(
         memory,
-        tracker.Phases(memory.phase_lengths),
-        watchdog.Watchdog(now),
-        RepeatedHang(memory.experience),
+        hangs.init_watch(memory.longest, now),
         profile_requests.Profiles(memory.last_request_id),
         init_baseline(config),
         straggler.init_slow(n, config),
@@ -154,15 +130,12 @@ def init_detectors(
 def export_memory(detectors: Detectors, job: Job, step: int) -> Memory:
     """Returns the memory for the generation after this one, which ends at `step`."""
     memory = detectors.memory._replace(
-        phase_lengths=detectors.phases.lengths,
+        longest=detectors.watch.longest,
         last_request_id=detectors.profiles.last_id,
-        experience=detectors.repeated_hang.experience,
     )
-    if hang := detectors.phase_hang:
-        memory = memory._replace(restarted_phase={step: hang.phase})
-    elif job.suspicion and job.suspicion.diagnosis.kind in STALL_KINDS:
-        experience = memory.experience._replace(ended_at_step=step)
-        memory = memory._replace(experience=experience)
+    has_hung = job.suspicion and job.suspicion.diagnosis.kind in hangs.STALL_KINDS
+    if has_hung and detectors.watch.stall.position.phase in LOOP_PHASES:
+        memory = memory._replace(hung_at_step=step)
     if not math.isnan(detectors.healthy_step):
         steps = *memory.healthy_steps, (len(job.members), detectors.healthy_step)
         memory = memory._replace(healthy_steps=steps)
@@ -193,29 +166,19 @@ def diagnose(
     account: Account,
     job: Job,
     status: JobStatus,
+    cost: float,
     context: Context,
 ) -> tuple[Detectors, Account, Verdict | None]:
-    """Runs the detectors, most urgent first; None means nothing to act on."""
+    """Runs the detectors, most urgent first; None means nothing to act on.
+
+    `cost` is the seconds that the restart of a hung job would take.
+    """
     suspected = job.suspicion.diagnosis if job.suspicion else None
     is_slow = suspected is not None and suspected.kind in steer.SLOW_KINDS
     if is_slow or suspected is None:
         detectors = detectors._replace(slow_fault=suspected)
     has_slow_steps = is_slow and detectors.has_baseline
-    baseline = detectors.baseline
-    if has_slow_steps:  # a straggler's steps are not hangs
-        baseline = baseline._replace(step=max(baseline.step, detectors.step_time()))
-    detectors, diagnosis = _detect_hang(
-        detectors, suspected, status, baseline, account.step, context
-    )
-    detectors, verdict = _apply_timeouts(
-        detectors, diagnosis, status, account.has_monitor, context
-    )
-    repeated_hang, hang = detect_repeated_hang(
-        detectors.repeated_hang, job, account, status, baseline, context
-    )
-    detectors = detectors._replace(repeated_hang=repeated_hang)
-    if hang is not None:
-        verdict = Verdict(hang, "final")
+    detectors, verdict = _detect_hang(detectors, account, job, status, cost, context)
     has_cleared = suspected is not None and not has_slow_steps
     if verdict.diagnosis.kind != Kind.HEALTHY or has_cleared:
         return detectors, account, verdict
@@ -252,20 +215,6 @@ def should_defer(
     return profile_pending or repeated
 
 
-def pop_warning(
-    detectors: Detectors, size: int
-) -> tuple[Detectors, tracker.Overdue | None]:
-    """Returns a warning if a phase takes long, even if it shows progress."""
-    phases, warning = tracker.pop_warning(detectors.phases, size)
-    if warning is not None:
-        return detectors._replace(phases=phases), warning
-    polls, silence = uninstrumented.pop_silence(detectors.polls)
-    if not silence:
-        return detectors, None
-    text = f"the job has had no step and no output for {format_seconds(silence)}"
-    return detectors._replace(polls=polls), tracker.Overdue("", (), text)
-
-
 def locate(
     detectors: Detectors, diagnosis: Diagnosis, kind: str, context: Context
 ) -> tuple[Detectors, Diagnosis | None]:
@@ -289,74 +238,37 @@ def locate(
 
 def _detect_hang(
     detectors: Detectors,
-    suspected: Diagnosis | None,
+    account: Account,
+    job: Job,
     status: JobStatus,
-    baseline: Baseline,
-    step: int,
-    context: Context,
-) -> tuple[Detectors, Diagnosis]:
-    """Diagnoses a stall in a step, or else in a phase, or else one without steps."""
-    step_fault = None if detectors.phase_hang else suspected
-    transfers = undeclared.update_transfers(
-        detectors.transfers, status, step_fault, context
-    )
-    status = undeclared.excuse_ranks(transfers, status, context.now)
-    retried = detectors.memory.restarted_phase.get(step, "")
-    phases = tracker.update_phases(
-        detectors.phases, status, detectors.has_baseline, retried, context
-    )
-    detectors = detectors._replace(transfers=transfers, phases=phases, phase_hang=None)
-    config = context.settings.detect
-    stall = detect_stall(status, context.now, baseline, config, steps_only=True)
-    if stall.kind != Kind.HEALTHY:
-        return detectors, stall
-
-    phases = tracker.update_hang(phases, status, context)
-    detectors = detectors._replace(phases=phases, phase_hang=phases.hang)
-    if phases.hang is not None:
-        return detectors, phases.hang.diagnosis
-    polls, diagnosis = uninstrumented.poll(detectors.polls, context)
-    return detectors._replace(polls=polls), diagnosis
-
-
-def _apply_timeouts(
-    detectors: Detectors,
-    diagnosis: Diagnosis,
-    status: JobStatus,
-    has_monitor: bool,
+    cost: float,
     context: Context,
 ) -> tuple[Detectors, Verdict]:
-    """Decides whether a hang has timed out. The user's timeouts come first."""
-    settings = context.settings
-    is_debugging = debugger.is_debugging(detectors.paused_until, context.now)
-    is_excused = detectors.phases.has_limit() or is_debugging
-    timer = watchdog.update_watchdog(
-        detectors.watchdog, has_monitor, is_excused, context
+    """Diagnoses a stall, or else a straggler of a program without the monitor."""
+    ranks = context.ranks
+    now = context.now
+    watch = detectors.watch
+    if debugger.is_debugging(detectors.paused_until, now):
+        watch = watch._replace(stall=Stall(watch.stall.position, now, now))
+    baseline = detectors.baseline
+    if detectors.slow_fault and detectors.has_baseline:  # its steps are not hangs
+        baseline = baseline._replace(step=max(baseline.step, detectors.step_time()))
+    attempt = accounting.describe_attempt(ranks, account.has_monitor, watch.stall.since)
+    repeats = retries.list_repeats(job.retries, attempt)
+    stakes = Stakes(
+        cost,
+        has_hung=job.has_checkpoints and account.step > detectors.memory.hung_at_step,
+        waited=max((x.attempt.stalled for x in repeats), default=0.0),
     )
-    is_stall = diagnosis.kind in STALL_KINDS
-    has_expired = context.now - timer.advanced_at >= settings.timeout
-    if has_expired and diagnosis.kind != Kind.CORRUPT:
-        if not is_stall:
-            diagnosis = timer.diagnosis or watchdog.locate_hang(status, context)
-            timer = timer._replace(diagnosis=diagnosis)
-        return detectors._replace(watchdog=timer), Verdict(diagnosis, "final")
-    detectors = detectors._replace(watchdog=timer)
-    if not is_stall:
-        return detectors, Verdict(diagnosis)
-
-    certainty: Certainty = "open"
-    has_limit = False
-    if hang := detectors.phase_hang:
-        certainty = "certain" if hang.is_certain else "tentative"
-        has_limit = hang.has_limit and hang.is_certain
-    elif diagnosis.kind == Kind.NONCOMM_HANG and not has_monitor:
-        certainty = "final"  # it has outlasted a long timeout of its own
-        has_limit = not is_auto(settings.detect, "uninstrumented_timeout")
-    if has_limit:
-        certainty = "final"
-    elif math.isfinite(settings.timeout):
-        certainty = "tentative"
-    return detectors, Verdict(diagnosis, certainty)
+    position = find_position(ranks, status, account.has_monitor, detectors.has_baseline)
+    watch, verdict = hangs.update_watch(
+        watch, position, stakes, status, baseline, context
+    )
+    detectors = detectors._replace(watch=watch)
+    if verdict.diagnosis.kind != Kind.HEALTHY:
+        return detectors, verdict
+    polls, diagnosis = uninstrumented.poll(detectors.polls, context)
+    return detectors._replace(polls=polls), Verdict(diagnosis)
 
 
 def _discount_workload(window: Window, job: Job) -> Window:

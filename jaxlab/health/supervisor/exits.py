@@ -14,9 +14,10 @@ import numpy as np
 
 from jaxlab.health import protocol
 from jaxlab.health.protocol import RankStates, WorkerState
-from jaxlab.health.supervisor import uninstrumented
 from jaxlab.health.supervisor.context import Context
-from jaxlab.health.supervisor.uninstrumented import StackLocation
+from jaxlab.health.supervisor.diagnostics import stack_report
+from jaxlab.health.supervisor.diagnostics.process_stats import ProcessStats
+from jaxlab.health.supervisor.diagnostics.stack_report import RankDiagnostics
 from jaxlab.health.types import Phase, format_list
 
 EXIT_SETTLE_S = 0.5
@@ -39,6 +40,39 @@ def has_failed_at_end(states: RankStates, ranks: Collection[int]) -> bool:
     if all(states[rank].get("phase") == Phase.DONE for rank in ranks):
         return True
     return {state["code"] for r, state in states.items() if r not in ranks} == {0}
+
+
+MAX_IDLE_CPU = 0.1
+"""Maximum CPU use, in cores, of a rank that only waits."""
+
+
+class StackLocation(NamedTuple):
+    """A rank's stack location, when it got there, and its statistics at that time."""
+
+    text: str
+    """The location; "" if unknown."""
+    in_jax: bool
+    """Whether it is inside JAX, where it may be waiting for other ranks."""
+    since: float
+    stats: ProcessStats
+
+
+def update_locations(
+    before: Mapping[int, StackLocation],
+    reports: Mapping[int, RankDiagnostics],
+    now: float,
+) -> dict[int, StackLocation]:
+    """Returns each rank's stack location; unchanged ones keep their start time."""
+    locations = {}
+    for rank, report in reports.items():
+        text = stack_report.format_rank_location(report)
+        in_jax = stack_report.is_waiting_in_jax(report)
+        previous = before.get(rank)
+        if previous is not None and (previous.text, previous.in_jax) == (text, in_jax):
+            locations[rank] = previous
+        else:
+            locations[rank] = StackLocation(text, in_jax, now, report.stats)
+    return locations
 
 
 class FirstExit(NamedTuple):
@@ -148,13 +182,13 @@ def _check_peers(
     if now - departures.checked_at < min(max(waited / 4, 1.0), MAX_CHECK_INTERVAL_S):
         return departures
     reports = context.read_stacks()
-    locations = uninstrumented.update_locations(departures.locations, reports, now)
+    locations = update_locations(departures.locations, reports, now)
     blocked = set()
     for rank, location in locations.items():
         stats = reports[rank].stats
         seconds = now - location.since
         used = stats.cpu_time - location.stats.cpu_time
-        if used > uninstrumented.MAX_IDLE_CPU * seconds:
+        if used > MAX_IDLE_CPU * seconds:
             locations[rank] = location._replace(since=now, stats=stats)
         elif location.in_jax and seconds >= BLOCKED_S:
             blocked.add(rank)

@@ -7,7 +7,7 @@ read the stacks before the workers are killed, and hold it back in watch mode.
 import math
 
 from jaxlab.health import steer
-from jaxlab.health.steer import SLOW_KINDS, Action, Certainty, Job
+from jaxlab.health.steer import SLOW_KINDS, Action, Job
 from jaxlab.health.supervisor import (
     accounting,
     debugger,
@@ -29,16 +29,16 @@ _FATAL_ACTIONS = "restart", "give_up"
 
 
 def respond(
-    state: State, diagnosis: Diagnosis, certainty: Certainty, context: Context
+    state: State, diagnosis: Diagnosis, is_final: bool, context: Context
 ) -> State:
     """Responds to a diagnosis of the current generation."""
     while True:
         diagnosis = _annotate(state, diagnosis, context)
         if _is_ignored(state, diagnosis):
             return state
-        job, action = _apply_policy(state, Finding(diagnosis), certainty, context)
+        job, action = _apply_policy(state, Finding(diagnosis), is_final, context)
         if action.kind in _FATAL_ACTIONS:  # the last chance to read the ranks' stacks
-            return _investigate(state, diagnosis, certainty, context)
+            return _investigate(state, diagnosis, is_final, context)
         if action.kind not in ("profile", "probe"):
             break
         detectors, located = detection.locate(
@@ -54,7 +54,7 @@ def respond(
 def recover(state: State, crash: Finding, context: Context) -> State:
     """Restarts a job that has failed, or in watch mode ends with its exit code."""
     if not context.settings.watch_only:
-        return _respond_to_finding(state, crash, "final", context)
+        return _respond_to_finding(state, crash, True, context)
     codes = context.ranks.exit_codes()
     codes = [*(codes[rank] for rank in crash.diagnosis.ranks), *codes]
     code = next(filter(None, codes), 1)
@@ -63,10 +63,10 @@ def recover(state: State, crash: Finding, context: Context) -> State:
 
 
 def _respond_to_finding(
-    state: State, finding: Finding, certainty: Certainty, context: Context
+    state: State, finding: Finding, is_final: bool, context: Context
 ) -> State:
     annotated = finding._replace(diagnosis=_annotate(state, finding.diagnosis, context))
-    job, action = _apply_policy(state, annotated, certainty, context)
+    job, action = _apply_policy(state, annotated, is_final, context)
     return _execute(state, finding, job, action, context)
 
 
@@ -88,7 +88,7 @@ def _suppress(state: State, diagnosis: Diagnosis) -> State:
 
 
 def _apply_policy(
-    state: State, finding: Finding, certainty: Certainty, context: Context
+    state: State, finding: Finding, is_final: bool, context: Context
 ) -> tuple[Job, Action]:
     """Returns the policy's result, with slow and broken slots evicted too."""
     now = context.now
@@ -97,21 +97,21 @@ def _apply_policy(
     diagnosis = finding.diagnosis
     broken = hardware_history.find_broken_slots(state.hardware, now, config)
     if any(state.job.members[rank] in broken for rank in diagnosis.ranks):
-        certainty = "final"
-    advanced_at = state.detectors.watchdog.advanced_at
+        is_final = True
+    stall = state.detectors.watch.stall
     attempt = accounting.describe_attempt(
         context.ranks,
         account.has_monitor,
-        now if diagnosis.kind == Kind.CRASH else advanced_at,  # waits for hangs vary
+        now if diagnosis.kind == Kind.CRASH else stall.since,  # waits for hangs vary
         diagnosis.ranks,
         finding.is_program_error,
     )
+    if diagnosis.kind in (Kind.NONCOMM_HANG, Kind.COMM_HANG):
+        attempt = attempt._replace(stalled=stall.idle)
     is_slow = diagnosis.kind in SLOW_KINDS
     cost = estimate_cost(state, is_slow, context)
-    if not is_slow and account.has_monitor and now - advanced_at >= cost:
-        cost = 0.0  # the time before the diagnosis was lost too
     if is_slow and state.detectors.stragglers.lost >= cost:
-        cost = 0.0  # likewise
+        cost = 0.0  # the time before the diagnosis was lost too
     slow_fault = state.detectors.slow_fault
     slowdown = _estimate_slowdown(state, diagnosis if is_slow else slow_fault, context)
     situation = steer.Situation(
@@ -120,7 +120,7 @@ def _apply_policy(
         slowdown=slowdown,
         restart_cost=cost,
         attempt=attempt,
-        certainty=certainty,
+        is_final=is_final,
     )
     job, action = steer.choose_recovery(state.job, diagnosis, situation, config)
     if slow_fault and not is_slow and action.kind == "restart":
@@ -158,6 +158,8 @@ def estimate_cost(state: State, is_running: bool, context: Context) -> float:
         worked_until = account.stepped_at
     elif state.job.suspicion:
         worked_until = state.job.suspicion.since
+    elif not is_running:
+        worked_until -= state.detectors.watch.stall.idle
     cost = estimate_restart_cost(
         states, context.ranks.launched_at, account.first_step_at, worked_until
     )
@@ -184,7 +186,7 @@ def _will_save(state: State, has_declared: bool, context: Context) -> bool:
 
 
 def _investigate(
-    state: State, diagnosis: Diagnosis, certainty: Certainty, context: Context
+    state: State, diagnosis: Diagnosis, is_final: bool, context: Context
 ) -> State:
     """Finds the cause of a fault that ends the generation, and then decides again."""
     ranks = diagnosis.ranks
@@ -207,7 +209,7 @@ def _investigate(
         return state._replace(detectors=state.detectors._replace(paused_until=until))
     if context.settings.watch_only:
         state = _suppress(state, diagnosis)
-    return _respond_to_finding(state, finding, certainty, context)
+    return _respond_to_finding(state, finding, is_final, context)
 
 
 def _execute(

@@ -17,7 +17,7 @@ from jaxlab.health.steer import Action, Job
 from jaxlab.health.supervisor import accounting
 from jaxlab.health.supervisor.actions import DrainOutput, Kill, Launch, Signal
 from jaxlab.health.supervisor.context import Context
-from jaxlab.health.supervisor.phases import activity
+from jaxlab.health.supervisor.diagnostics import activity
 from jaxlab.health.supervisor.reporting.event_log import Downtime
 from jaxlab.health.supervisor.state import (
     EXIT_STOPPED,

@@ -5,20 +5,18 @@ A diagnosis identifies the faulty ranks; their stacks and log tails show what to
 
 from typing import NamedTuple
 
-import numpy as np
-
 from jaxlab.health import protocol
 from jaxlab.health.steer import SLOW_KINDS, Job
 from jaxlab.health.supervisor.actions import WriteStacks
 from jaxlab.health.supervisor.context import Context, Reports
 from jaxlab.health.supervisor.diagnostics import log_errors, stack_report
-from jaxlab.health.supervisor.diagnostics.stack_report import RankDiagnostics
-from jaxlab.health.supervisor.dumps import REPORT_DIR
-from jaxlab.health.supervisor.phases.activity import (
+from jaxlab.health.supervisor.diagnostics.activity import (
     Activity,
     classify_ranks,
     find_awaited,
 )
+from jaxlab.health.supervisor.diagnostics.stack_report import RankDiagnostics
+from jaxlab.health.supervisor.dumps import REPORT_DIR
 from jaxlab.health.types import Diagnosis, JobStatus, Kind, format_list
 
 
@@ -38,6 +36,24 @@ class Finding(NamedTuple):
 def make_crash(ranks: tuple[int, ...], evidence: str = "") -> Diagnosis:
     """Returns the diagnosis of ranks that have crashed."""
     return Diagnosis(Kind.CRASH, ranks, (), "rank", evidence, 1.0)
+
+
+def locate_hang(evidence: str, status: JobStatus, context: Context) -> Diagnosis:
+    """Diagnoses a stalled job by its ranks' stacks."""
+    size = len(status.alive)
+    everyone = Diagnosis(
+        Kind.NONCOMM_HANG, tuple(range(size)), (), "all", evidence, 1.0
+    )
+    reports = context.read_stacks()
+    if size == 1 or len(reports) < size:  # the ranks cannot all be compared
+        return everyone
+    ranks, activity = find_awaited(reports, status)
+    if len(ranks) < size:  # the other ranks wait for these
+        return everyone._replace(ranks=ranks, scope="rank")
+    if activity == Activity.HOST:
+        return everyone
+    # No rank stands out and none works on the host, so communication is stuck.
+    return Diagnosis(Kind.COMM_HANG, evidence=evidence, confidence=1.0)
 
 
 def analyze(diagnosis: Diagnosis, job: Job, step: int, context: Context) -> Finding:
@@ -174,11 +190,7 @@ def _append_location(
     suspects = {rank: diagnostics[rank] for rank in ranks if rank in diagnostics}
     if not suspects:
         return diagnosis
-    in_step = np.flatnonzero(status.enter_seq > status.exit_seq).tolist()
-    activities = classify_ranks(suspects, in_step)
-    awaited = {
-        rank: suspects[rank] for rank in find_awaited(suspects, activities).ranks
-    }
+    awaited = {rank: suspects[rank] for rank in find_awaited(suspects, status).ranks}
     group, location = stack_report.group_by_location(awaited, workdir)[0]
     if not location:
         return diagnosis

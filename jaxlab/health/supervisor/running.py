@@ -9,6 +9,7 @@ from jaxlab.health.steer import Action
 from jaxlab.health.supervisor import (
     detection,
     exits,
+    hangs,
     hardware_history,
     readmission,
     responses,
@@ -20,9 +21,14 @@ from jaxlab.health.supervisor.observation import HOST_TIMEOUT_S
 from jaxlab.health.supervisor.root_cause import Finding
 from jaxlab.health.supervisor.state import Ending, State
 from jaxlab.health.types import Diagnosis, JobStatus, Phase, format_list
+from jaxlab.system.auto import is_auto
 
 JOIN_S = 60.0
 """Seconds after their launch by which ranks that use JAX should have joined the job."""
+LOST_HOST_S = 300.0
+"""Seconds for which watch mode waits for a silent host while other ranks run."""
+LAST_WORK_S = 7200.0
+"""Seconds for which the others may write their results after a crash at the end."""
 UNJOINED = (
     "no rank has called jax.distributed.initialize() to join the others, "
     "so each trains alone and takes itself for process 0"
@@ -102,13 +108,13 @@ def _handle_lost_hosts(state: State, context: Context) -> State:
     if context.settings.watch_only:
         codes = enumerate(context.ranks.exit_codes())
         is_running = any(code is None and rank not in ranks for rank, code in codes)
-        if is_running and waited <= context.settings.steer.standstill:
+        if is_running and waited <= LOST_HOST_S:
             return responses.report(state, lost, context)
         return responses.recover(state, lost, context)
     timeout = restarts.compute_host_timeout(state, context)
     if restarts.has_too_few_slots(state.job, context) and waited < timeout:
         return state
-    return responses.respond(state, lost.diagnosis, "final", context)
+    return responses.respond(state, lost.diagnosis, True, context)
 
 
 def _handle_crash(state: State, status: JobStatus, context: Context) -> State:
@@ -122,7 +128,7 @@ def _handle_crash(state: State, status: JobStatus, context: Context) -> State:
             root_cause.make_crash(dead), state.job, context
         )
         if (cause := _find_stall_behind(state, crash, context)) is not None:
-            return responses.respond(state, cause, "final", context)
+            return responses.respond(state, cause, True, context)
         state = responses.report(state, crash, context)._replace(crash=crash)
     config = context.settings.steer
     states = context.ranks.states
@@ -130,7 +136,7 @@ def _handle_crash(state: State, status: JobStatus, context: Context) -> State:
     is_killed = any((states[rank]["code"] or 0) < 0 for rank in ranks)
     is_last_work = context.settings.watch_only or exits.has_failed_at_end(states, ranks)
     if is_last_work or (config.evict_after and not is_killed):
-        limit = config.pause if is_last_work else config.evict_after
+        limit = LAST_WORK_S if is_last_work else config.evict_after
         departures, waits = exits.wait_for_last_work(state.departures, limit, context)
         if waits:
             return state._replace(departures=departures)
@@ -194,10 +200,16 @@ def _consider_growth(
 
 def _handle_faults(state: State, status: JobStatus, context: Context) -> State:
     """Runs the detectors, and responds to their warning and their diagnosis."""
+    cost = responses.estimate_cost(state, False, context)
+    if not is_auto(context.settings.steer, "evict_after"):
+        cost = max(cost, context.settings.steer.evict_after)
     detectors, account, verdict = detection.diagnose(
-        state.detectors, state.account, state.job, status, context
+        state.detectors, state.account, state.job, status, cost, context
     )
-    detectors, warning = detection.pop_warning(detectors, len(context.ranks.states))
+    warning = None
+    if verdict is None or verdict.diagnosis.kind not in hangs.STALL_KINDS:
+        watch, warning = hangs.pop_warning(detectors.watch, status, context)
+        detectors = detectors._replace(watch=watch)
     state = state._replace(detectors=detectors, account=account)
     if warning is not None:
         phase, ranks, text = warning
@@ -207,4 +219,4 @@ def _handle_faults(state: State, status: JobStatus, context: Context) -> State:
         return state
     if reviewed := readmission.review_eviction(state, verdict.diagnosis, context):
         return reviewed
-    return responses.respond(state, verdict.diagnosis, verdict.certainty, context)
+    return responses.respond(state, verdict.diagnosis, verdict.is_final, context)

@@ -12,14 +12,13 @@ from pathlib import Path
 from typing import Any
 
 from jaxlab.health.steer import Job
-from jaxlab.health.supervisor import actions, dumps, root_cause
+from jaxlab.health.supervisor import actions, dumps, history, root_cause
 from jaxlab.health.supervisor.context import Context, Settings
 from jaxlab.health.supervisor.decisions import decide, needs_no_reports
 from jaxlab.health.supervisor.detection import Memory
 from jaxlab.health.supervisor.launcher import Launcher, PlanSizes
 from jaxlab.health.supervisor.membership import STACK_DUMP_TIMEOUT_S, Roster
 from jaxlab.health.supervisor.observation import Observation
-from jaxlab.health.supervisor.phases import history
 from jaxlab.health.supervisor.profile_requests import PROBE_TIMEOUT_S
 from jaxlab.health.supervisor.reporting.event_log import EventLog
 from jaxlab.health.supervisor.state import (
@@ -58,7 +57,7 @@ class Supervisor:
         self._clock = clock
         self._launcher = Launcher(command, roster, event_log, settings, plan_sizes)
         settings = settings._replace(workdir=str(Path.cwd()))
-        self._saved_lengths = history.load_lengths(settings.folder, command)
+        self._saved_lengths = history.load_longest(settings.folder, command)
         # The ranks may have had profile requests from an earlier supervisor.
         memory = Memory(self._saved_lengths, last_request_id=int(time.time()))
         self._state = init_state(settings, Job(()), memory, clock())
@@ -193,7 +192,7 @@ class Supervisor:
             outcome,
             ranks.exit_codes(),
         )
-        if (lengths := state.detectors.phases.lengths) != self._saved_lengths:
+        if (lengths := state.detectors.watch.longest) != self._saved_lengths:
             self._saved_lengths = lengths
             stored = history.to_json(lengths, self._command)
             self._event_log.write_file(history.HISTORY_FILE, json.dumps(stored))

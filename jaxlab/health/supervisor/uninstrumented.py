@@ -1,11 +1,8 @@
-"""Detects stragglers and hangs in programs that do not call `monitor()`.
+"""Detects stragglers in programs that do not call `monitor()`.
 
 Such a program reports no steps. But the kernel counts how long each thread ran and how
 long it waited in the run queue, because of a CPU quota or other programs. The job's log
-output and CPU time show whether that starvation slows it down. A rank hangs if all
-stacks are unchanged for a long time and it is not where the others wait.
-
-A condition that most ranks share is a fault only if the user has set a timeout.
+output and CPU time show whether that starvation slows it down.
 """
 
 import math
@@ -15,14 +12,9 @@ from typing import NamedTuple
 import numpy as np
 
 from jaxlab.health.protocol import has_left
-from jaxlab.health.supervisor.context import Context, Reports
-from jaxlab.health.supervisor.diagnostics import stack_report
+from jaxlab.health.supervisor.context import Context
 from jaxlab.health.supervisor.diagnostics.process_stats import ProcessStats
-from jaxlab.health.supervisor.diagnostics.stack_report import RankDiagnostics
-from jaxlab.health.supervisor.phases.activity import has_transferred
-from jaxlab.health.supervisor.phases.timeouts import NEW_OVERDUE_S
 from jaxlab.health.types import Diagnosis, Kind, format_list
-from jaxlab.system.auto import is_auto
 
 POLL_INTERVAL_S = 10.0
 """Seconds between polls of the ranks' process statistics."""
@@ -35,8 +27,6 @@ STARVED_FRACTION = 1 / 3
 """A rank is starved if its CPU share is below this fraction of its peers'."""
 BOTTLENECK_CPU_DEMAND = 0.8
 """Minimum CPU demand, in cores, of a rank that is the job's bottleneck."""
-MAX_IDLE_CPU = 0.1
-"""Maximum CPU use, in cores, of a hung rank; above it, the rank may be computing."""
 HEALTHY = Diagnosis(Kind.HEALTHY)
 
 
@@ -179,119 +169,19 @@ def update_starvation(
     return state._replace(slowdown=slowdown), diagnosis._replace(evidence=evidence)
 
 
-class StackLocation(NamedTuple):
-    """A rank's stack location, when it got there, and its statistics at that time."""
-
-    text: str
-    """The location; "" if unknown."""
-    in_jax: bool
-    """Whether it is inside JAX, where it may be waiting for other ranks."""
-    since: float
-    stats: ProcessStats
-
-
-def update_locations(
-    before: Mapping[int, StackLocation],
-    reports: Mapping[int, RankDiagnostics],
-    now: float,
-) -> dict[int, StackLocation]:
-    """Returns each rank's stack location; unchanged ones keep their start time."""
-    locations = {}
-    for rank, report in reports.items():
-        text = stack_report.format_rank_location(report)
-        in_jax = stack_report.is_waiting_in_jax(report)
-        previous = before.get(rank)
-        if previous is not None and (previous.text, previous.in_jax) == (text, in_jax):
-            locations[rank] = previous
-        else:
-            locations[rank] = StackLocation(text, in_jax, now, report.stats)
-    return locations
-
-
-def detect_hang(
-    locations: Mapping[int, StackLocation],
-    stats: Mapping[int, ProcessStats],
-    now: float,
-    limit: float,
-) -> Diagnosis:
-    """Finds idle ranks whose stack differs from that of the waiting majority.
-
-    All stacks must have been unchanged for `limit` seconds. `stats` are current.
-    """
-    seconds = min((now - loc.since for loc in locations.values()), default=0.0)
-    if len(locations) < 2 or seconds < limit:
-        return HEALTHY
-    texts = [location.text for location in locations.values()]
-    most_common = max(dict.fromkeys(texts), key=texts.count)
-    has_majority = 2 * texts.count(most_common) > len(texts)
-    outliers = tuple(
-        rank
-        for rank, location in sorted(locations.items())
-        if location.text
-        and not (location.in_jax or (has_majority and location.text == most_common))
-    )
-    used = [stats[r].cpu_time - locations[r].stats.cpu_time for r in outliers]
-    is_minority = 0 < 2 * len(outliers) <= len(locations)
-    if not is_minority or max(used) > MAX_IDLE_CPU * seconds:
-        return HEALTHY
-    text = f"no stack has changed for {seconds:.0f} s, and rank {format_list(outliers)}"
-    text += " is not where the others wait"
-    confidence = 1 - limit / (2 * seconds)
-    return Diagnosis(Kind.NONCOMM_HANG, outliers, (), "rank", text, confidence)
-
-
-def detect_standstill(
-    locations: Mapping[int, StackLocation],
-    stats: Mapping[int, ProcessStats],
-    now: float,
-    limit: float,
-) -> Diagnosis:
-    """Finds a job whose ranks are all idle; the arguments are as for `detect_hang`."""
-    seconds = min(now - location.since for location in locations.values())
-    used = max(stats[r].cpu_time - x.stats.cpu_time for r, x in locations.items())
-    if seconds < limit or used > MAX_IDLE_CPU * seconds:
-        return HEALTHY
-    text = f"the job is silent and idle, and no stack has changed for {seconds:.0f} s"
-    ranks = tuple(sorted(locations))
-    return Diagnosis(
-        Kind.NONCOMM_HANG, ranks, (), "all", text, 1 - limit / (2 * seconds)
-    )
-
-
 class Polls(NamedTuple):
     """The knowledge of a job whose ranks do not report steps."""
 
     first_at: float = math.inf
     next_at: float = -math.inf
-    last_at: float = -math.inf
-    reports: Reports = {}
-    """Those of the poll at `last_at`."""
-    output_at: float = -math.inf
-    next_stacks_at: float = -math.inf
-    locations: Mapping[int, StackLocation] = {}
+    sample: StatsSample | None = None
     diagnosis: Diagnosis = HEALTHY
-    warn_after: float = NEW_OVERDUE_S
     starvation: Starvation = Starvation()
 
 
-def pop_silence(polls: Polls) -> tuple[Polls, float]:
-    """Returns the seconds without output if they merit a warning, and else 0.
-
-    The next warning takes twice as long, since the program may rarely log.
-    """
-    silence = polls.last_at - polls.output_at if polls.reports else 0.0
-    if silence < polls.warn_after:
-        return polls, 0.0
-    return polls._replace(warn_after=2 * silence), silence
-
-
 def poll(polls: Polls, context: Context) -> tuple[Polls, Diagnosis]:
-    """Returns the latest diagnosis, after polling the ranks if that is due.
-
-    The hang timeout counts the seconds without output, transfers or a change of stack.
-    """
+    """Returns the latest diagnosis, after polling the ranks if that is due."""
     now = context.now
-    config = context.settings.detect
     states = context.ranks.states.values()
     # Once a rank has left, the others may take any time for their last work.
     if not states or any("phase" in state or has_left(state) for state in states):
@@ -299,53 +189,17 @@ def poll(polls: Polls, context: Context) -> tuple[Polls, Diagnosis]:
     if now < polls.next_at:
         return polls, polls.diagnosis
     first_at = min(polls.first_at, now)
-    interval = max(now - first_at, FIRST_POLL_INTERVAL_S)
-    interval = min(interval, POLL_INTERVAL_S, config.uninstrumented_timeout / 4)
-    last = polls = polls._replace(first_at=first_at, next_at=now + interval)
+    interval = min(max(now - first_at, FIRST_POLL_INTERVAL_S), POLL_INTERVAL_S)
+    polls = polls._replace(first_at=first_at, next_at=now + interval)
     reports = context.read_stats()
     if sorted(reports) != list(range(len(states))):
         return polls, polls.diagnosis  # a host is late; the next interval covers this
-    polls = polls._replace(last_at=now, reports=reports)
-    if not last.reports:
-        return polls._replace(output_at=now), HEALTHY
-
-    samples = _get_sample(last), _get_sample(polls)
-    if Rates(*counter_rates(*samples)).output.any():
-        polls = polls._replace(output_at=now, locations={})
-    elif any(
-        has_transferred(last.reports[rank], report, now - last.last_at)
-        for rank, report in reports.items()
-    ):
-        polls = polls._replace(locations={})
-    starvation, slowdown = update_starvation(
-        polls.starvation, *samples, config.slow_unreported
+    sample = StatsSample(now, {rank: x.stats for rank, x in reports.items()})
+    if polls.sample is None:
+        return polls._replace(sample=sample), HEALTHY
+    patience = context.settings.detect.slow_unreported
+    starvation, diagnosis = update_starvation(
+        polls.starvation, polls.sample, sample, patience
     )
-    polls, hang = _find_hang(polls, context)
-    diagnosis = slowdown if hang is HEALTHY else hang
-    return polls._replace(starvation=starvation, diagnosis=diagnosis), diagnosis
-
-
-def _get_sample(polls: Polls) -> StatsSample:
-    return StatsSample(polls.last_at, {r: x.stats for r, x in polls.reports.items()})
-
-
-def _find_hang(polls: Polls, context: Context) -> tuple[Polls, Diagnosis]:
-    """Diagnoses a hang from the ranks' stacks; HEALTHY if there is none.
-
-    Reading stacks is slow, so it begins only after half of the timeout has passed
-    without output. The stacks must then stay unchanged for the other half.
-    """
-    now = context.now
-    limit = context.settings.detect.uninstrumented_timeout
-    is_set = not is_auto(context.settings.detect, "uninstrumented_timeout")
-    stats = _get_sample(polls).stats
-    is_silent = now - polls.output_at >= limit / 2
-    if (len(stats) > 1 or is_set) and is_silent and now >= polls.next_stacks_at:
-        locations = update_locations(polls.locations, context.read_stacks(), now)
-        polls = polls._replace(locations=locations, next_stacks_at=now + limit / 20)
-    if polls.locations.keys() != stats.keys():
-        return polls, HEALTHY
-    hang = detect_hang(polls.locations, stats, now, limit / 2)
-    if hang is HEALTHY and is_set:
-        hang = detect_standstill(polls.locations, stats, now, limit / 2)
-    return polls, hang
+    polls = polls._replace(sample=sample, diagnosis=diagnosis, starvation=starvation)
+    return polls, diagnosis

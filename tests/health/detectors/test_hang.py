@@ -140,7 +140,7 @@ STALLS = {
         "none",
     ),
     "a hung checkpoint": (
-        make_status([9, 8, 9], [8, 8, 8], age=601, phase=[STEP, CHECKPOINT, STEP]),
+        make_status([9, 8, 9], [8, 8, 8], age=1801, phase=[STEP, CHECKPOINT, STEP]),
         Kind.NONCOMM_HANG,
         (1,),
         "rank",
@@ -218,7 +218,7 @@ def test_evidence_names_each_ranks_fault():
 def test_timeout_scales_with_step_time():
     assert stall_limit(BASELINE, CFG) == 1.5
     assert stall_limit(Baseline(CFG, step=2.0), CFG) == 24.0
-    assert stall_limit(Baseline(CFG), CFG) == CFG.stall_first
+    assert stall_limit(Baseline(CFG), CFG) == 1800
     stuck = make_status([9, 8], [8, 8], age=20)
     kinds = [
         detect_stall(stuck, NOW, Baseline(CFG, step=step)).kind

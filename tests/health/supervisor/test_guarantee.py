@@ -11,7 +11,7 @@ from benchmarks.health import phases
 from benchmarks.health.support import phased
 from benchmarks.health.support.phased import Hang, PhasedCluster, Script, Stage
 from benchmarks.health.support.simulated import supervise
-from jaxlab.health import DetectConfig
+from jaxlab.health.supervisor import deadline
 from tests.health.support.agents import supervise_by_messages
 
 SPINNING = phased.DEVICE._replace(cores=1.0)
@@ -24,6 +24,8 @@ START = [
 SAVE = Stage("checkpoint", phased.TRANSFER, 2.0)
 EVALUATE = Stage("evaluation", phased.BATCHES, 10.0)
 KNOWN = [*START, SAVE, *STEPS, EVALUATE, *STEPS]
+DEADLINE_S = 1.1 * deadline.MIN_S
+"""The deadline of a short phase, with the steps of the simulated clock."""
 BLOCKED = Hang(len(KNOWN), 1, phased.BLOCKED)
 
 
@@ -32,9 +34,9 @@ def make_job(*stages, **more):
     return PhasedCluster(script)
 
 
-def run(*stages, detect=None, timeout=math.inf, **more):
+def run(*stages, timeout=math.inf, **more):
     job = make_job(*stages, **more)
-    supervise(job, detect=detect, timeout=timeout)
+    supervise(job, timeout=timeout)
     assert job.events[-1]["event"] == "done", job.events
     return job
 
@@ -70,7 +72,8 @@ def test_culprit_is_named_while_its_victim_spins(stage):
     job = run(stage, hang=BLOCKED)
     diagnosis = job.select("diagnosis")[0]
     assert diagnosis["ranks"] == (1,) and "recv_into" in diagnosis["text"]
-    assert delay(job, "diagnosis") <= 60 and delay(job, "restart") <= 60
+    assert job.select("overdue")[0]["ranks"] == (1,)
+    assert delay(job, "overdue") <= 60 and delay(job, "restart") <= 60 + DEADLINE_S
 
 
 @pytest.mark.parametrize("wrapper", ["equinox/_jit.py", "other/jit.py"])
@@ -112,7 +115,7 @@ def test_lengths_survive_the_supervisor(tmp_path):
     (tmp_path / "job.json").unlink()  # the script hangs in generation 0
     supervise_by_messages(second, tmp_path)
     assert 60 < delay(first, "overdue") <= 300 and delay(first, "restart") > 1800
-    assert delay(second, "diagnosis") <= 60
+    assert delay(second, "overdue") <= 60
     lines = first.select("overdue")[0]["lines"]
     assert [line.split(":")[0] for line in lines] == ["rank 0", "rank 1", "all stacks"]
 
@@ -124,29 +127,15 @@ def test_lengths_survive_the_supervisor(tmp_path):
         Stage("compilation", phased.COMPILE, 2400.0, 0),
         Stage("evaluation", phased.BATCHES, 2400.0),
         Stage("evaluation", phased.REQUESTS, 2400.0, 0),
-        Stage("evaluation", phased.BLOCKED._replace(lines=10**6), 2400.0, 0),
         Stage("checkpoint", phased.TRANSFER._replace(outage=45.0), 2400.0, 0),
         Stage("undeclared", phased.TRANSFER, 2400.0, 0),
         Stage("undeclared", phased.COMPUTE, 2400.0, 0),
     ],
-    ids=["cpu", "launches", "output", "stacks", "bytes", "download", "computation"],
+    ids=["cpu", "launches", "output", "bytes", "download", "computation"],
 )
 def test_each_sign_of_progress_prevents_a_restart(stage):
     job = run(stage, waits_in_step=True)
     assert job.select("overdue") and not job.select("restart")
-
-
-def test_program_whose_monitor_was_removed_is_not_ended_as_a_long_start_up():
-    class Unmonitored(PhasedCluster):
-        def advance(self):
-            entries = super().advance()
-            for entry in entries.values():
-                del entry["heartbeat"]
-            return entries
-
-    job = Unmonitored(Script([Stage("step", SPINNING, 3600.0)], ranks=2))
-    supervise(make_job(), job)
-    assert job.select("done") and not job.select("restart")
 
 
 def test_long_silent_pause_is_cut_short_only_once():
@@ -154,15 +143,17 @@ def test_long_silent_pause_is_cut_short_only_once():
     assert len(job.select("restart")) == 1
 
 
-def test_long_evaluation_with_progress_does_not_excuse_a_later_hang():
-    long = EVALUATE._replace(seconds=100.0)
+def test_long_undeclared_evaluation_with_progress_does_not_excuse_a_later_hang():
+    long = Stage("undeclared", phased.REQUESTS, 600.0, 0)
+    stall = Stage("undeclared", phased.BLOCKED, 1.0, 1)
     hang = BLOCKED._replace(stage=len(KNOWN) + 2 + len(STEPS))
-    assert delay(run(long, SAVE, *STEPS, EVALUATE, hang=hang), "restart") <= 60
+    job = run(long, SAVE, *STEPS, stall, hang=hang, waits_in_step=True)
+    assert delay(job, "restart") <= DEADLINE_S
 
 
-def test_outage_at_the_start_of_each_save_costs_one_restart():
+def test_outage_at_the_start_of_each_save_costs_no_restart():
     save = Stage("checkpoint", phased.TRANSFER._replace(outage=60.0), 400.0, 0)
-    assert len(run(save, *STEPS, save).select("restart")) == 1
+    assert not run(save, *STEPS, save).select("restart")
 
 
 def test_outage_of_a_save_that_has_shown_to_be_slow_costs_no_restart():
@@ -173,7 +164,7 @@ def test_outage_of_a_save_that_has_shown_to_be_slow_costs_no_restart():
 
     job = LateOutage(make_job(Stage("checkpoint", phased.TRANSFER, 200.0, 0)).script)
     supervise(job)
-    assert job.select("diagnosis") and not job.select("restart")
+    assert job.select("overdue") and not job.select("restart")
 
 
 def test_rank_that_prints_between_two_steps_does_not_hang():
@@ -193,11 +184,11 @@ def test_bursts_of_a_background_thread_do_not_hide_a_hang(name):
     stage = Stage(name, phased.BLOCKED, 1.0, 1)
     job = WithSystemMonitor(make_job(stage, hang=BLOCKED, waits_in_step=True).script)
     supervise(job)
-    assert delay(job, "restart") <= 60 and not job.select("healthy")
+    assert delay(job, "restart") <= 60 + DEADLINE_S and not job.select("healthy")
 
 
-@pytest.mark.parametrize(("bursts", "limit"), [([20], 60), ([20, 25], 100)])
-def test_transfer_excuses_a_hang_only_while_it_lasts(bursts, limit):
+@pytest.mark.parametrize("bursts", [[20], [20, 25]])
+def test_transfer_excuses_a_hang_only_while_it_lasts(bursts):
     class WithImports(PhasedCluster):
         def diagnose(self, host):
             reply = super().diagnose(host)
@@ -208,7 +199,7 @@ def test_transfer_excuses_a_hang_only_while_it_lasts(bursts, limit):
     stage = Stage("undeclared", phased.BLOCKED, 1.0, 1)
     job = WithImports(make_job(stage, hang=BLOCKED, waits_in_step=True).script)
     supervise(job)
-    assert delay(job, "restart") <= limit
+    assert delay(job, "restart") <= max(bursts) + DEADLINE_S
 
 
 def test_rank_for_which_the_first_collective_times_out_is_named_and_ended():
@@ -242,19 +233,7 @@ def test_rank_for_which_the_first_collective_times_out_is_named_and_ended():
 def test_hung_save_counts_the_work_that_a_restart_would_lose():
     work = [Stage("step", phased.DEVICE, 1.0)] * 200
     job = run(*work, SAVE, hang=BLOCKED._replace(stage=len(KNOWN) + len(work)))
-    assert delay(job, "diagnosis") <= 60 and delay(job, "restart") > len(work)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("limit", [20.0, float(DetectConfig().evaluation_limit)])
-@pytest.mark.parametrize("work", [phased.BLOCKED, phased.COMPUTE])
-@pytest.mark.parametrize("ranks", [1, 2])
-def test_limit_of_the_user_decides_whatever_the_signs(limit, work, ranks):
-    detect = DetectConfig(evaluation_limit=limit)
-    hang = BLOCKED._replace(rank=ranks - 1, work=work)
-    job = run(EVALUATE, hang=hang, detect=detect, ranks=ranks)
-    assert limit <= delay(job, "diagnosis") <= 1.1 * limit
-    assert delay(job, "restart") <= 1.1 * limit
+    assert delay(job, "overdue") <= 60 and delay(job, "restart") > len(work)
 
 
 @pytest.mark.parametrize("stage", [0, 1, 2, len(KNOWN)])
@@ -272,12 +251,48 @@ def test_timeout_locates_a_dead_link():
     assert delay(job, "restart") <= 33 and job.select("restart")[0]["without"]
 
 
-def test_limit_of_a_phase_takes_precedence_over_the_timeout():
-    detect = DetectConfig(evaluation_limit=200.0)
-    job = run(EVALUATE._replace(seconds=150.0), detect=detect, timeout=30.0)
+class Unmonitored(PhasedCluster):
+    def advance(self):
+        entries = super().advance()
+        for entry in entries.values():
+            del entry["heartbeat"]
+        return entries
+
+
+def test_program_whose_monitor_was_removed_is_not_ended_as_a_long_start_up():
+    job = Unmonitored(Script([Stage("step", SPINNING, 3600.0)], ranks=2))
+    supervise(make_job(), job)
+    assert job.select("done") and not job.select("restart")
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_idle_program_without_the_monitor_is_ended_after_half_an_hour(ranks):
+    hang = Hang(0, ranks - 1, phased.BLOCKED)
+    job = Unmonitored(Script(STEPS, ranks=ranks, hang=hang))
+    supervise(job)
+    assert 1800 <= delay(job, "restart") <= 1900
+    assert job.select("diagnosis")[0]["ranks"] == (ranks - 1,)
+
+
+def test_download_without_the_monitor_is_reported_but_not_ended():
+    job = Unmonitored(Script([Stage("step", phased.TRANSFER, 9000.0)], ranks=2))
+    supervise(job)
+    warned_at = [event["time"] for event in job.select("overdue")]
+    assert warned_at[:3] == pytest.approx([270, 540, 1080], rel=0.15)
     assert not job.select("restart")
 
 
-def test_starting_limit_spares_a_busy_rank():
-    stage = START[1]._replace(seconds=300.0, worker=0)
-    assert not run(stage, detect=DetectConfig(starting_limit=20.0)).select("diagnosis")
+@pytest.mark.parametrize("name", ["compilation", "checkpoint"])
+def test_first_save_or_compilation_may_be_idle_for_ten_minutes(name):
+    stages = [*START, SAVE, *STEPS]
+    stages = [
+        Stage(name, phased.BLOCKED, 600.0) if x.name == name else x for x in stages
+    ]
+    job = PhasedCluster(Script(stages, ranks=2))
+    supervise(job)
+    assert job.select("done") and not job.select("restart")
+
+
+def test_endless_loop_is_ended_after_about_an_hour():
+    job = run(EVALUATE, hang=BLOCKED._replace(work=phased.COMPUTE))
+    assert delay(job, "overdue") <= 60 and 3600 <= delay(job, "restart") <= 4200

@@ -8,14 +8,14 @@ import jax
 import pytest
 
 from jaxlab.commands import supervise
+from jaxlab.errors import ConfigError
 from jaxlab.health import monitor
 from jaxlab.health.measurement import pause_file
 from jaxlab.health.protocol import STATUS_FILE_ENV, build_job_status
+from jaxlab.health.supervisor import history
 from jaxlab.health.supervisor.diagnostics import stack_report, transfers
+from jaxlab.health.supervisor.diagnostics.activity import find_awaited
 from jaxlab.health.supervisor.diagnostics.stacks import Frame, Process, Thread
-from jaxlab.health.supervisor.phases import history
-from jaxlab.health.supervisor.phases.activity import classify_ranks, find_awaited
-from jaxlab.health.supervisor.phases.timeouts import compute_timeouts
 
 
 def test_pauses_record_their_name_launches_and_lengths(tmp_path, monkeypatch):
@@ -65,19 +65,19 @@ def test_rank_whose_background_save_hangs_is_named_with_that_thread():
 
     barrier = Frame("sync", "/site-packages/orbax/checkpoint/multihost.py", 3)
     reports = {0: make_report(barrier), 1: make_report(Frame("write", "save.py", 7))}
-    assert find_awaited(reports, classify_ranks(reports, in_step=())).ranks == (1,)
     status = build_job_status({}, 2, 0.0, 0.0)
+    assert find_awaited(reports, status).ranks == (1,)
     assert "write (save.py:7)" in stack_report.format_report(
         "", reports, status, 0.0, "ab"
     )
 
 
 def test_history_belongs_to_one_command(tmp_path):
-    lengths = {"evaluation": [1.5, 2.0]}
+    lengths = {"evaluation": 2.0}
     stored = history.to_json(lengths, ["train", "secret"])
     (tmp_path / history.HISTORY_FILE).write_text(json.dumps(stored))
     assert "secret" not in json.dumps(stored)
-    assert history.load_lengths(tmp_path, ["train", "secret"]) == lengths
+    assert history.load_longest(tmp_path, ["train", "secret"]) == lengths
     assert history.load_lengths(tmp_path, ["train", "other"]) == {}
 
 
@@ -88,10 +88,9 @@ def test_corrupt_history_makes_all_phases_new(tmp_path, lengths):
     assert history.load_lengths(tmp_path, ["train"]) == {}
 
 
-def test_flag_sets_a_limit_even_at_its_default_value(monkeypatch):
-    monkeypatch.setattr(supervise, "_supervise", lambda options, _: options.detect)
-    with pytest.raises(SystemExit) as raised:
-        supervise.main(["--detect.evaluation-limit", "1800", "--", "true"])
-    detect = raised.value.code
-    assert compute_timeouts("evaluation", [1.0], detect).limit == 1800
-    assert compute_timeouts("checkpoint", [1.0], detect).limit is None
+@pytest.mark.parametrize(
+    "flag", ["--detect.evaluation-limit", "--detect.stall_first=5", "--recovery.pause"]
+)
+def test_flags_of_the_former_timeouts_name_their_replacement(flag):
+    with pytest.raises(ConfigError, match="pass --timeout"):
+        supervise.main([flag, "1800", "--", "true"])

@@ -1,4 +1,4 @@
-"""Tests straggler and hang detection for programs that do not call `monitor()`."""
+"""Tests straggler detection for programs that do not call `monitor()`."""
 
 import math
 import os
@@ -11,7 +11,7 @@ import pytest
 
 from jaxlab.health import steer
 from jaxlab.health.steer import Job, Slot
-from jaxlab.health.supervisor import actions, uninstrumented
+from jaxlab.health.supervisor import uninstrumented
 from jaxlab.health.supervisor.context import Context, MissingReply, Settings
 from jaxlab.health.supervisor.diagnostics import stack_report, stacks
 from jaxlab.health.supervisor.diagnostics.process_stats import (
@@ -20,24 +20,17 @@ from jaxlab.health.supervisor.diagnostics.process_stats import (
 )
 from jaxlab.health.supervisor.diagnostics.stack_report import RankDiagnostics
 from jaxlab.health.supervisor.diagnostics.stacks import (
-    Frame,
-    Process,
-    Thread,
     list_process_tree,
 )
-from jaxlab.health.supervisor.diagnostics.transfers import Transfers
 from jaxlab.health.supervisor.observation import Observation, Ranks
 from jaxlab.health.supervisor.uninstrumented import (
     Starvation,
     StatsSample,
     cpu_share,
-    detect_hang,
     detect_starvation,
-    update_locations,
     update_starvation,
 )
-from jaxlab.health.types import DetectConfig, Diagnosis, Kind
-from jaxlab.system.auto import auto
+from jaxlab.health.types import Diagnosis, Kind
 from tests.support.waiting import FOREVER_S, wait_until
 
 
@@ -160,48 +153,16 @@ def test_stats_include_child_processes():
         )
 
 
-def make_diagnostics(*frames, ran=0.0, written=7):
-    stack = tuple(Frame(name, file, 9) for name, file in frames)
-    threads = (Thread("MainThread", stack),) * bool(frames)
-    return RankDiagnostics(
-        (Process(1, "python", "S", "", threads),), stats=ProcessStats(ran, 0, written)
-    )
-
-
-ARRAY = "/lib/python3/site-packages/jax/_src/array.py"
-WAITS = make_diagnostics(("main", "/me/a.py"))
-IN_JAX = make_diagnostics(("_value", ARRAY), ("main", "/me/a.py"))
-LOADS = make_diagnostics(("load", "/me/a.py"), ("main", "/me/a.py"))
-
-
-@pytest.mark.parametrize(
-    ("reports", "ranks"),
-    [
-        ((WAITS, LOADS, WAITS), (1,)),
-        ((IN_JAX, LOADS), (1,)),
-        ((WAITS, LOADS), ()),  # unclear which of them is waiting
-        ((WAITS, WAITS, WAITS), ()),  # a long step, or an evaluation
-        ((IN_JAX, IN_JAX), ()),
-        ((LOADS,), ()),
-    ],
-)
-def test_idle_rank_with_different_stack_is_hung(reports, ranks):
-    now = dict(enumerate(reports))
-    stats = {rank: report.stats for rank, report in now.items()}
-    locations = update_locations({}, now, 100.0)
-    assert detect_hang(locations, stats, 900.0, 900.0).kind == Kind.HEALTHY
-    result = detect_hang(update_locations(locations, now, 1000.0), stats, 1100.0, 900.0)
-    assert result.ranks == ranks
-    assert result.kind == (Kind.NONCOMM_HANG if ranks else Kind.HEALTHY)
+LOADS = RankDiagnostics(stats=ProcessStats(0.0, 0.0, 7))
 
 
 class Polled:
     """Polls running ranks, whose agents answer any request with `reports`."""
 
-    def __init__(self, size=2, timeout=900.0):
+    def __init__(self, size=2):
         self.states = {rank: {"code": None} for rank in range(size)}
-        self.settings = Settings(detect=DetectConfig(uninstrumented_timeout=timeout))
-        self.reports = {0: IN_JAX, 1: LOADS}
+        self.settings = Settings()
+        self.reports = {0: LOADS, 1: LOADS}
         self.polls = uninstrumented.Polls()
         self.requests = []
 
@@ -218,49 +179,11 @@ class Polled:
                 seen = seen._replace(replies=replies)
 
 
-def test_stacks_are_dumped_only_after_long_silence():
-    job = Polled()
-    first = next(t for t in range(0, 9999, 5) if job.poll(t).ranks)
-    assert 900 <= first <= 1000 and 20 < len(job.requests) < 150
-    assert job.requests.index(actions.ReadStacks()) >= 40
-    job.reports = {0: IN_JAX, 1: make_diagnostics(("load", "/me/a.py"), written=8)}
-    assert job.poll(first + 10.0).kind == Kind.HEALTHY
-
-
-def test_rank_that_downloads_is_not_hung_but_the_silence_is_reported():
-    job = Polled()
-    warned_at = []
-    for now in range(0, 2000, 10):
-        job.reports = {0: IN_JAX, 1: LOADS._replace(transfers=Transfers(10**5 * now))}
-        assert job.poll(now).kind == Kind.HEALTHY
-        job.polls, silence = uninstrumented.pop_silence(job.polls)
-        warned_at += [now] * bool(silence)
-    assert warned_at == [270, 540, 1080]
-
-
-@pytest.mark.parametrize("ranks", [1, 2])
-@pytest.mark.parametrize(
-    ("is_set", "cores", "is_hung"),
-    [(True, 0, True), (True, 1, False), (False, 0, False)],
-)
-def test_idle_job_hangs_as_a_whole_only_by_the_users_timeout(
-    ranks, is_set, cores, is_hung
-):
-    job = Polled(ranks, timeout=20.0 if is_set else auto(20.0))
-    hung_at = []
-    for now in range(60):
-        report = make_diagnostics(("load", "/me/a.py"), ran=float(cores * now))
-        job.reports = dict.fromkeys(range(ranks), report)
-        if job.poll(now).kind == Kind.NONCOMM_HANG:
-            hung_at.append(now)
-    assert 20 <= hung_at[0] <= 25 if is_hung else not hung_at
-
-
 def test_late_host_does_not_break_polling():
     job = Polled()
     for now in range(0, 700, 10):
         job.poll(now)
-    job.reports = {0: IN_JAX}  # as if rank 1's reply came too late
+    job.reports = {0: LOADS}  # as if rank 1's reply came too late
     assert job.poll(700).kind == job.poll(710).kind == Kind.HEALTHY
 
 

@@ -28,7 +28,7 @@ ENDLESS = {
 }
 RESUMABLE = {"flax", "maxtext", "torch"}
 """Programs that resume from their own checkpoints."""
-SURVIVAL_OPTIONS = {"flax": ("--recovery.standstill", "5")}
+SURVIVAL_OPTIONS = {"flax": ("--timeout", "60")}
 STILL_SAVING = "600 s more; a second signal kills it"
 EXPECTED = {
     signal.SIGKILL: "CRASH rank {rank}, SIGKILL",
@@ -237,7 +237,7 @@ def test_program_error_is_reported_and_ends_the_job(job):
 
 @pytest.mark.slow
 def test_hang_is_detected_without_instrumentation(job):
-    options = ("--detect.uninstrumented-timeout", "10")
+    options = ("--timeout", "40")
     running = job(2, "hangs_once.py", options=options)
     assert running.process.wait(TIMEOUT_S) == 0
     assert "NONCOMM_HANG rank 1" in running.output()

@@ -1,7 +1,7 @@
 """Supervises a real job that hangs, or is only slow, in each phase.
 
-The phases' timeouts are half the defaults. The jobs mostly wait, so they run together.
-`tests/health/supervisor/test_guarantee.py` simulates every phase and sign of progress.
+The phases' timeouts are shorter than the defaults. The jobs mostly wait, so they run
+together. `tests/health/supervisor/test_guarantee.py` simulates every phase and sign.
 """
 
 import contextlib
@@ -10,7 +10,7 @@ import sys
 
 import pytest
 
-from jaxlab.health.supervisor.phases import history
+from jaxlab.health.supervisor import history
 from tests.health.support.jobs import IGNORE_LOAD, TIMEOUT_S, Job
 from tests.support import ROOT
 from tests.support.cases import campaign
@@ -23,13 +23,11 @@ MORE_PHASES = {
     "slow": ("compilation", "checkpoint"),
 }
 """Each slow phase shows another sign of progress."""
-OPTIONS = {"hang": ("--recovery.evict-after", "25"), "slow": ()}
-"""By default, a job that has not yet saved is restarted 180 s after its diagnosis."""
-HALVE_TIMEOUTS = """
-from jaxlab.health.supervisor.phases import activity, timeouts
-timeouts.MIN_OVERDUE_S /= 2
-timeouts.MIN_PATIENCE_S /= 2
-activity.TRANSFER_WINDOW_S /= 2
+SHORTEN_TIMEOUTS = """
+from jaxlab.health.supervisor import deadline, stall
+deadline.MIN_WARNING_S /= 2
+deadline.MIN_S /= 3
+stall.TRANSFER_WINDOW_S /= 2
 """
 
 pytestmark = pytest.mark.slow
@@ -39,9 +37,9 @@ def make_command(phase, mode):
     return [sys.executable, str(PROGRAM), phase, mode]
 
 
-def start_job(stack, folder, command, *options):
-    options += "--sizes", "2", *IGNORE_LOAD.split()
-    job = Job(folder, *options, processes=2, command=command, setup=HALVE_TIMEOUTS)
+def start_job(stack, folder, command):
+    options = "--sizes", "2", *IGNORE_LOAD.split()
+    job = Job(folder, *options, processes=2, command=command, setup=SHORTEN_TIMEOUTS)
     stack.callback(job.stop)
     return job
 
@@ -53,7 +51,7 @@ def lengths(tmp_path_factory):
     with contextlib.ExitStack() as stack:
         job = start_job(stack, tmp_path_factory.mktemp("healthy"), command)
         assert job.process.wait(TIMEOUT_S) == 0, job.events()
-    return history.load_lengths(job.health, command)
+    return history.load_longest(job.health, command)
 
 
 @pytest.fixture(
@@ -70,7 +68,7 @@ def jobs(request, tmp_path_factory, lengths):
                 stored = json.dumps(history.to_json(lengths, command))
                 (folder / "health").mkdir()
                 (folder / "health" / history.HISTORY_FILE).write_text(stored)
-                job = start_job(stack, folder, command, *OPTIONS[mode])
+                job = start_job(stack, folder, command)
                 stack.callback((folder / "release").touch)  # a stop waits for saves
                 # Jobs that start together could be overdue in their start-up.
                 job.wait((folder / "entered").exists, phase)
@@ -93,7 +91,7 @@ def test_hang_is_located_and_ended_in_each_phase(jobs):
         assert job.process.wait(2 * TIMEOUT_S) == 0, job.events()
         warning = job.events("overdue")[0]
         assert (warning["phase"], warning["ranks"]) == (phase, [1])
-        assert "usually" in warning["text"]
+        assert "at most" in warning["text"]
         [restart] = job.events("restart")
         assert "NONCOMM_HANG rank 1" in restart["text"]
         assert f"in {phase}; in wait_for_loader" in restart["text"]

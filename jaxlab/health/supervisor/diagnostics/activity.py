@@ -1,4 +1,4 @@
-"""Compares stalled ranks with their peers, and with their own earlier samples.
+"""Compares the stacks of stalled ranks, to find those that the others wait for.
 
 C4 (arXiv 2406.04594) finds the faulty rank as the one that does not reach a collective.
 Outside the steps nobody counts collectives, so the stacks show which ranks have.
@@ -10,19 +10,11 @@ import re
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
-from jaxlab.health.protocol import BUSY_CORES, WorkerState
+from jaxlab.health.protocol import WorkerState
 from jaxlab.health.supervisor.diagnostics import stack_report
 from jaxlab.health.supervisor.diagnostics.stack_report import RankDiagnostics
 from jaxlab.health.supervisor.diagnostics.stacks import Frame, Thread
-from jaxlab.health.types import Phase
-
-MIN_CPU_CORES = 0.05
-"""CPU use that counts as work; the monitor's and JAX's own threads take about 0.01."""
-MIN_BYTES_PER_S = 16_000
-"""Traffic that counts as work; heartbeats and logs stay below it."""
-TRANSFER_WINDOW_S = 15.0
-"""Minimum seconds over which traffic is averaged, since background threads have bursts:
-wandb's system monitor reads /proc once in that time."""
+from jaxlab.health.types import JobStatus, Phase
 
 _COMPILER = re.compile(
     r"/jax/_src/.*\b(compiler|compilation_cache|partial_eval|mlir)\.py"
@@ -93,22 +85,15 @@ def _classify_rank(report: RankDiagnostics, is_in_step: bool) -> Activity:
     return Activity.UNCLEAR if is_blocked or is_in_step else Activity.HOST
 
 
-def find_awaited(
-    reports: Mapping[int, RankDiagnostics],
-    activities: Mapping[int, Activity],
-    in_phase: Collection[int] = (),
-) -> Awaited:
-    """Returns the ranks that the others probably wait for, and their activity.
+def find_awaited(reports: Mapping[int, RankDiagnostics], status: JobStatus) -> Awaited:
+    """Returns the ranks of `reports` that the others probably wait for.
 
     These are the ranks with the lowest `Activity`. If that activity does not show which
-    of them are merely waiting, two rules narrow them down. Ranks that are `in_phase`
-    are preferred, and a majority that shares one stack is taken to be waiting.
-
-    Args:
-        reports: the stacks of at least one rank.
-        activities: the activity of each.
-        in_phase: the ranks that are outside the ordinary steps.
+    of them are merely waiting, two rules narrow them down. Ranks outside the ordinary
+    steps are preferred, and a majority that shares one stack is taken to be waiting.
     """
+    in_step = {r for r in reports if status.enter_seq[r] > status.exit_seq[r]}
+    activities = classify_ranks(reports, in_step)
     activity = min(activities.values())
     ranks = [rank for rank in sorted(reports) if activities[rank] == activity]
     if activity == Activity.WAITING:
@@ -116,7 +101,7 @@ def find_awaited(
     if activity == Activity.HOST and len(ranks) < len(reports):
         return Awaited(tuple(ranks), activity)
     # The barrier is not JAX's. Those that wait have left the phase, or share a stack.
-    ranks = [rank for rank in ranks if rank in in_phase] or ranks
+    ranks = [rank for rank in ranks if status.phase[rank] != Phase.STEP] or ranks
     stacks = {rank: read_stack(reports[rank]) for rank in ranks}
     [(common, count)] = collections.Counter(stacks.values()).most_common(1)
     if len(ranks) / 2 < count < len(ranks):
@@ -150,26 +135,3 @@ def is_in_barrier(report: RankDiagnostics | None) -> bool:
         innermost = [frames[0] for frames in stacks if frames]
     is_in_collective = any(_HOST_COLLECTIVE.search(frame.file) for frame in stack)
     return is_in_collective or any(_BARRIER.search(frame.file) for frame in innermost)
-
-
-def has_transferred(
-    before: RankDiagnostics, after: RankDiagnostics, seconds: float
-) -> bool:
-    """Returns whether a rank has read or written data between two samples."""
-    change = abs(after.transfers.total - before.transfers.total)
-    return change > MIN_BYTES_PER_S * max(seconds, TRANSFER_WINDOW_S)
-
-
-def has_computed(
-    before: RankDiagnostics, after: RankDiagnostics, seconds: float
-) -> bool:
-    """Returns whether a rank has used a CPU between two samples, or was denied one."""
-    ran = after.stats.cpu_time - before.stats.cpu_time
-    waited = after.stats.runqueue_wait - before.stats.runqueue_wait
-    return ran > MIN_CPU_CORES * seconds or ran + waited > BUSY_CORES * seconds
-
-
-def has_printed(before: RankDiagnostics, after: RankDiagnostics) -> bool:
-    """Returns whether a rank's main thread has added to its log between two samples."""
-    has_written = after.transfers.main_written != before.transfers.main_written
-    return has_written and after.stats.log_bytes != before.stats.log_bytes

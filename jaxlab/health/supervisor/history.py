@@ -8,13 +8,11 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TypedDict
 
-from jaxlab.health.measurement.pause_file import NUM_LENGTHS
-
 HISTORY_FILE = "phases.json"
 """The file in the health folder."""
 
 Lengths = dict[str, list[float]]
-"""The seconds of each phase's latest occurrences, oldest first."""
+"""The seconds of some occurrences of each phase, including its longest."""
 
 
 class StoredHistory(TypedDict):
@@ -25,26 +23,15 @@ class StoredHistory(TypedDict):
     lengths: Lengths
 
 
-def append_lengths(earlier: Lengths, later: Mapping[str, Sequence[float]]) -> Lengths:
-    """Returns the latest lengths of two consecutive periods."""
-    merged = dict(earlier)
-    for name, lengths in later.items():
-        merged[name] = [*earlier.get(name, ()), *lengths][-NUM_LENGTHS:]
-    return merged
-
-
-def select_slowest(by_rank: Sequence[Lengths]) -> Lengths:
-    """Returns each pause's lengths on the rank that spent most time in it."""
-    slowest: Lengths = {}
-    for pauses in by_rank:
-        for name, lengths in pauses.items():
-            slowest[name] = max(lengths, slowest.get(name, []), key=sum)
-    return slowest
-
-
-def to_json(lengths: Lengths, command: Sequence[str]) -> StoredHistory:
-    """Returns the contents of the file."""
+def to_json(longest: Mapping[str, float], command: Sequence[str]) -> StoredHistory:
+    """Returns the contents of the file, given each phase's longest occurrence."""
+    lengths = {name: [seconds] for name, seconds in longest.items()}
     return StoredHistory(command=_hash_command(command), lengths=lengths)
+
+
+def load_longest(folder: Path, command: Sequence[str]) -> dict[str, float]:
+    """Reads the seconds of each phase's longest occurrence."""
+    return {name: max(x) for name, x in load_lengths(folder, command).items() if x}
 
 
 def load_lengths(folder: Path, command: Sequence[str]) -> Lengths:

@@ -1,9 +1,9 @@
-"""A job that has hung before is restarted early, but only if it shows no progress."""
+"""Tests the deadline, which is short for a job that has hung before."""
 
 import pytest
 
 from benchmarks.health.support.simulated import Cluster, Fault, Program, supervise
-from jaxlab.health import DetectConfig
+from jaxlab.health.supervisor.deadline import Stakes, compute_deadline
 
 PROGRAM = Program(steps=150, step_time=2.0, startup=12.0, checkpoint_every=50, ranks=2)
 FIRST_HANG = Fault("hang", 60)
@@ -16,10 +16,6 @@ def run(*faults, cluster=Cluster, program=PROGRAM, **options):
     supervise(job, **options)
     assert job.events[-1]["event"] == "done"
     return job
-
-
-def count_early(job):
-    return sum("has hung before" in event["text"] for event in job.select("restart"))
 
 
 @pytest.mark.parametrize("kind", ["hang", "stop"])
@@ -37,7 +33,7 @@ def test_job_that_has_never_hung_gets_its_long_step():
 
 def test_own_long_step_costs_one_restart_and_then_raises_the_patience():
     job = run(FIRST_HANG, LONG_STEP._replace(step=120), LONG_STEP)
-    assert count_early(job) == 1 and len(job.select("restart")) == 2
+    assert len(job.select("restart")) == 2
 
 
 def test_long_step_before_the_first_hang_is_remembered():
@@ -46,26 +42,21 @@ def test_long_step_before_the_first_hang_is_remembered():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("sign", ["stack", "cpu", "bytes", "unknown stack"])
+@pytest.mark.parametrize("sign", ["output", "cpu", "bytes"])
 def test_each_sign_of_progress_spares_a_long_step(sign):
     class Working(Cluster):
         def diagnose(self, host):
-            [(rank, [process], tail, stats)] = super().diagnose(host)["ranks"]
-            threads = process[-1]
-            if sign == "stack":
-                threads = [("main", [("load", "train.py", int(self.now))])]
-            elif sign == "unknown stack":
-                threads = []
-            if sign == "cpu":
-                stats = self.now, 0, 0
+            [(rank, processes, tail, stats)] = super().diagnose(host)["ranks"]
+            printed = int(self.now) * (sign == "output")
+            stats = self.now if sign == "cpu" else stats[0], 0, printed
             total = int(10**6 * self.now) * (sign == "bytes")
-            row = rank, [(*process[:-1], threads)], tail, stats
-            return {"ranks": [row], "transfers": [(rank, (total, 0))]}
+            row = rank, processes, tail, stats
+            return {"ranks": [row], "transfers": [(rank, (total, printed))]}
 
     # The rule is in force, since the same job is restarted without the sign.
     faults = Fault("stop", 60), LONG_STEP
-    assert count_early(run(*faults)) == 1
-    assert count_early(run(*faults, cluster=Working)) == 0
+    assert len(run(*faults).select("restart")) == 2
+    assert len(run(*faults, cluster=Working).select("restart")) == 1
 
 
 @pytest.mark.slow
@@ -73,10 +64,29 @@ def test_each_sign_of_progress_spares_a_long_step(sign):
     "options",
     [
         {"timeout": 100.0},
-        {"detect": DetectConfig(stall_factor=12.0)},
         {"program": Program(**vars(PROGRAM) | {"declares_checkpoints": False})},
     ],
-    ids=["timeout", "stall factor", "no checkpoints"],
+    ids=["timeout", "no checkpoints"],
 )
-def test_rule_yields_to_the_users_timeouts_and_to_an_unknown_cost(options):
-    assert count_early(run(FIRST_HANG, LONG_STEP, **options)) == 0
+def test_short_deadline_yields_to_the_users_timeout_and_to_an_unknown_cost(options):
+    assert len(run(FIRST_HANG, LONG_STEP, **options).select("restart")) == 1
+
+
+LONGEST = {"start-up": 20.0, "compilation": 10.0, "a step": 2.0, "evaluation": 100.0}
+
+
+@pytest.mark.parametrize(
+    ("phase", "stakes", "seconds"),
+    [
+        ("a step", Stakes(), 120),
+        ("a step", Stakes(cost=600.0), 600),
+        ("a step", Stakes(cost=9000.0), 1800),
+        ("a step", Stakes(cost=600.0, has_hung=True), 30),
+        ("a step", Stakes(has_hung=True, waited=30.0), 1800),
+        ("a step", Stakes(waited=1800.0), 3600),
+        ("evaluation", Stakes(has_hung=True), 300),
+        ("checkpoint", Stakes(has_hung=True), 1800),
+    ],
+)
+def test_deadline(phase, stakes, seconds):
+    assert compute_deadline(phase, LONGEST, stakes) == seconds

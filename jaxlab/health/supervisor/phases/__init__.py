@@ -1,1 +1,0 @@
-"""Finds hangs outside the ordinary steps: in start-up, compilation and pauses."""
