@@ -4,7 +4,10 @@ import math
 from collections.abc import Mapping
 from typing import NamedTuple
 
+import numpy as np
+
 from jaxlab.health.detectors.hang import detect_stall, stall_limit
+from jaxlab.health.detectors.slow_link import classify_hang
 from jaxlab.health.supervisor import deadline, root_cause
 from jaxlab.health.supervisor.context import Context
 from jaxlab.health.supervisor.deadline import Longest, Stakes
@@ -41,6 +44,8 @@ class Overdue(NamedTuple):
     ranks: tuple[int, ...]
     """The ranks that the others wait for; () if none stands out."""
     text: str
+    links: tuple[tuple[int, int], ...] = ()
+    """The links that are dead."""
 
 
 class Watch(NamedTuple):
@@ -132,6 +137,10 @@ def pop_warning(
         text += f" (before, {format_seconds(max(longest, 1.0))} at most)"
     ranks = root_cause.locate_hang(text, status, context).ranks
     watch = watch._replace(warned_ages={**watch.warned_ages, phase: age})
-    if len(ranks) in (0, len(status.alive)):
-        return watch, Overdue(phase, (), text)
-    return watch, Overdue(phase, ranks, f"{text}, and waits for {format_ranks(ranks)}")
+    if 0 < len(ranks) < len(status.alive):
+        text += f", and waits for {format_ranks(ranks)}"
+        return watch, Overdue(phase, ranks, text)
+    if not ranks and np.isinf(delay := context.probe_links()).any():
+        dead = classify_hang(delay, context.settings.detect)
+        return watch, Overdue(phase, dead.ranks, f"{text}; {dead.evidence}", dead.links)
+    return watch, Overdue(phase, (), text)

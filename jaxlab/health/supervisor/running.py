@@ -212,9 +212,11 @@ def _handle_faults(state: State, status: JobStatus, context: Context) -> State:
         detectors = detectors._replace(watch=watch)
     state = state._replace(detectors=detectors, account=account)
     if warning is not None:
-        phase, ranks, text = warning
+        phase, ranks, text, links = warning
         lines = root_cause.describe_stacks(text, state.job, account.step, context)
-        context.record("overdue", text, phase=phase, ranks=ranks, lines=lines)
+        context.record(
+            "overdue", text, phase=phase, ranks=ranks, links=links, lines=lines
+        )
     if verdict is None:
         return state
     if reviewed := readmission.review_eviction(state, verdict.diagnosis, context):

@@ -109,7 +109,7 @@ def find_position(
     paused = [rank for rank in running if _name_pause(ranks, rank)]
     if paused:  # a pause may run steps of its own, as when one rank evaluates
         name = _name_pause(ranks, min(paused))
-        return Position(name, (name, int(status.exit_seq[paused].sum())))
+        return Position(name, (name, int(status.exit_seq[paused].max())))
     starting = [rank for rank in running if status.phase[rank] == Phase.STARTING]
     if starting or not running:
         has_entered = bool(starting) and status.enter_seq[starting].all()
@@ -178,8 +178,7 @@ def sample_ranks(
     now = context.now
     states = context.ranks.states
     ranks = set(suspects or states)
-    pauses = [states[rank]["pauses"] for rank in states if "pauses" in states[rank]]
-    launches = sum(x["launches"] for x in pauses)
+    launches = sum(x["pauses"]["launches"] for x in states.values() if "pauses" in x)
     reports = context.read_stacks() if is_overdue else context.read_stats()
     sample = Sample(now, reports, launches, int(status.exit_seq.sum()))
     last = stall.sample or sample

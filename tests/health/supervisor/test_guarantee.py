@@ -251,6 +251,18 @@ def test_timeout_locates_a_dead_link():
     assert delay(job, "restart") <= 33 and job.select("restart")[0]["without"]
 
 
+def test_warning_names_a_dead_link_before_the_deadline():
+    job = run(EVALUATE, hang=Hang(len(KNOWN), 1, SPINNING, cuts_link=True), ranks=4)
+    (link, *_) = job.select("overdue")[0]["links"]
+    assert {*link} == {1, 2} and delay(job, "overdue") <= 60
+
+
+def test_ranks_that_leave_a_pause_do_not_delay_the_warning():
+    hang = Hang(len(KNOWN), 1, phased.BLOCKED)
+    job = run(Stage("download", phased.TRANSFER, 200.0), hang=hang, ranks=3)
+    assert delay(job, "overdue") <= 300 and job.select("overdue")[0]["ranks"] == (1,)
+
+
 class Unmonitored(PhasedCluster):
     def advance(self):
         entries = super().advance()

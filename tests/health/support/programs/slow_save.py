@@ -1,6 +1,6 @@
 """Makes one save that takes longer than the grace period, as its program ends.
 
-python slow_save.py resume|orbax|files signal|exception|peer monitored|plain
+python slow_save.py resume|orbax|files signal|exception|peer monitored|plain [URL]
 """
 
 import contextlib
@@ -10,7 +10,7 @@ import sys
 import time
 from pathlib import Path
 
-writer, ending, kind = sys.argv[1:]
+writer, ending, kind, *urls = sys.argv[1:]
 if os.environ.get("JAXLAB_HEALTH_RESTART"):
     sys.exit()
 if os.environ.get("JAX_PROCESS_ID") == "1":  # a peer that does not use JAX
@@ -37,7 +37,7 @@ state = {"w": np.ones(3)}
 folder = Path("checkpoints").resolve()
 with contextlib.ExitStack() as stack:
     if writer == "resume":
-        checkpoint.resume(folder, state).save(1, state)
+        checkpoint.resume(urls[0] if urls else folder, state).save(1, state)
     elif writer == "orbax":
         import orbax.checkpoint as ocp
 
