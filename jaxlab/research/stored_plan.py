@@ -88,6 +88,8 @@ class StoredPlan(Resolution):
     limits: dict[str, float]
     based_on: list[dict[str, Any]]
     amends: int | None
+    void: NotRequired[bool]
+    """Set where plans are loaded, by `history.mark_void`."""
     why: NotRequired[str]
     holdout: NotRequired[int]
     staged: NotRequired[bool]

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from jaxlab.errors import ConfigError
-from jaxlab.research.comparison import merge, results, sides
+from jaxlab.research.comparison import merge, own_defaults, results, sides
 from jaxlab.research.comparison.account import Account
 from jaxlab.research.comparison.runs import Runner, name_run
 from jaxlab.research.comparison.sides import Side
@@ -74,8 +74,11 @@ def compare(
         pair = sides.prepare_sides(checkout, file.relative_to(checkout), clone, trees)
         options = request.options | {"configs": [str(file)]}
         runner = Runner(Workspace(folder), checkout, options, check_cancelled)
-        result = _judge(request, journal, runner, trees, pair)
-        result["warnings"] += results.list_warnings(checkout, clone, trees, pair)
+        diff = merge.run_git(clone, "diff-tree", "-p", trees.base, trees.merged)
+        result = _judge(request, journal, runner, trees, pair, diff)
+        result["warnings"] += results.list_warnings(
+            checkout, clone, trees, pair, result["own_defaults"]
+        )
     return result
 
 
@@ -122,6 +125,7 @@ def _judge(
     runner: Runner,
     trees: merge.Trees,
     pair: tuple[Side, Side],
+    diff: str,
 ) -> Json:
     """Runs or resumes a test in a folder of its own, and returns its result."""
     base = pair[0]
@@ -152,6 +156,7 @@ def _judge(
 
     try:
         pair = _prepare_runs(runner, plan, pair)
+        pair, omitted = own_defaults.omit_repeated_fields(runner, pair, diff, seeds[0])
         result = _run_test(runner, plan, pair, record)
     except ToolError as error:
         folder.rename(finished)
@@ -161,6 +166,7 @@ def _judge(
     result |= {
         "alpha_left": account.find_alpha_left() if account else None,
         "folder": str(finished),
+        "own_defaults": omitted,
     }
     return results.complete(result, trees, pair, request.require)
 
@@ -249,6 +255,8 @@ def _run_test(
     def run_seeds(count: int) -> None:
         runner.run_all([(side, x) for x in plan["seeds"][:count] for side in pair])
         runtime.check_libraries(runner.options, plan)
+        if mismatch := analysis.describe_row_mismatch(workspace, plan):
+            raise ToolError(mismatch)
 
     # A single number, such as a count of errors, can tie by chance.
     count = min(2 if plan.get("rows") else 3, plan["looks"][0])

@@ -73,6 +73,11 @@ def describe_test(
         warnings.append(f"the commits have unequal budgets: {json.dumps(budget)}")
     if outcome == "better":
         scores = result["base"]["score"], result["head"]["score"]
+        if not plan["resolved"]["base"]["program"].get("score"):
+            warnings.append(
+                "without a `score` command, HEAD computes its own metric; check that "
+                "it has not changed how"
+            )
         if jump := jumps.describe_jump(plan["metric"], *scores, gains=[]):
             warnings.insert(0, f"{jump}; check for a leak or a broken measurement")
     return result | {
@@ -134,15 +139,22 @@ def describe_withheld(checkout: Path, side: Side) -> str:
 
 
 def list_warnings(
-    checkout: Path, clone: Path, trees: merge.Trees, pair: tuple[Side, Side]
+    checkout: Path,
+    clone: Path,
+    trees: merge.Trees,
+    pair: tuple[Side, Side],
+    omitted: list[str],
 ) -> list[str]:
-    """Returns the ways in which the trees may not have run as the user meant."""
+    """Returns the ways in which the trees may not have run as the user meant.
+
+    `omitted` are the fields that the runs did not receive.
+    """
     base, head = pair
     warnings = [describe_withheld(checkout, base)]
     if trees.is_ancestor:
         warnings.append("BASE contains HEAD, so nothing was merged; HEAD ran as it is")
     config = head.program.path.name
-    fields = head.program.fields
+    fields = {k: v for k, v in head.program.fields.items() if k not in omitted}
     unchanged = [x for x in fields if fields[x] == base.program.fields.get(x)]
     lines = working_tree.compare_lines(
         lambda argv: merge.run_git(clone, *argv), trees.base, trees.merged

@@ -5,18 +5,20 @@ import os
 import shutil
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 from jaxlab.research.comparison import builds
 from jaxlab.research.comparison.sides import Side
 from jaxlab.research.experimentation import (
-    environment,
     libraries,
     program_commands,
     runner,
     virtualenvs,
 )
 from jaxlab.research.experimentation.command_lines import split_command
+from jaxlab.research.experimentation.gpu_claims import Claim, GpuClaims
 from jaxlab.research.patching import copies, untracked
 from jaxlab.research.statistics import analysis
 from jaxlab.research.storage.workspace import Workspace
@@ -28,6 +30,14 @@ Run = tuple[Side, int]
 """A side and a seed."""
 _LOG_CHARACTERS = 4000
 """So much of the end of a failed `setup`'s output is shown."""
+
+
+class _Launch(NamedTuple):
+    """A run that is yet to start."""
+
+    seed: int | None
+    prepare: Callable[[Path], Json]
+    """Fills the run's folder, and returns its launch settings."""
 
 
 def name_run(side: Side, seed: int) -> str:
@@ -56,7 +66,7 @@ class Runner:
                 "limits": side.program.limits,
             }
             run = f"{side.name}-setup"
-            self._execute({run: lambda _: launch})
+            self._execute({run: _Launch(None, lambda _: launch)})
             if reason := self._describe_failure(run):
                 log = self.workspace.root / "runs" / run / "stdout.log"
                 if log.exists():  # in CI, it goes with the runner
@@ -71,9 +81,11 @@ class Runner:
         for _ in range(2):
             self._execute(
                 {
-                    name_run(*run): lambda folder, run=run: self._prepare(*run, folder)
-                    for run in runs
-                    if self._describe_failure(name_run(*run))
+                    name_run(side, seed): _Launch(
+                        seed, partial(self._prepare, side, seed)
+                    )
+                    for side, seed in runs
+                    if self._describe_failure(name_run(side, seed))
                 }
             )
         for side, seed in runs:
@@ -91,39 +103,45 @@ class Runner:
         reason = result["reason"] if result else "its worker died"
         return f"{reason}; see {self.workspace.root}/runs/{run}/stdout.log"
 
-    def _execute(self, launches: dict[str, Callable[[Path], Json]]) -> None:
-        """Runs workers to their end; each function fills a folder, and gives a spec."""
+    def _execute(self, launches: dict[str, _Launch]) -> None:
+        """Runs workers to their end."""
         executor = runner.LocalExecutor(self.options)
         limit = runner.max_concurrent_runs(self.options)
-        free = (environment.gpu_slots(self.options) or [{}] * limit)[:limit]
-        active: dict[Path, dict[str, str]] = {}
-
-        def wait_for_slots(count: int) -> None:
-            while len(free) < count:
-                time.sleep(runner.POLL_SECONDS)
-                for folder in [x for x in active if not executor.running(x)]:
-                    free.append(active.pop(folder))
-                    shutil.rmtree(folder / "tree", ignore_errors=True)  # its outputs
-
+        root = self.workspace.root / "runs"
+        claims = GpuClaims(self.options, root)
+        waiting = dict(launches)
+        active: list[str] = []
+        for run in waiting:
+            executor.end(root / run)  # of an interrupted comparison
         try:
-            for run, prepare in launches.items():
-                wait_for_slots(1)
-                self.check_cancelled()
-                logger.info(f"running {run}")
-                folder = self.workspace.root / "runs" / run
-                executor.end(folder)  # of an interrupted comparison
-                shutil.rmtree(folder, ignore_errors=True)
-                launch = prepare(folder)
-                limits = launch.pop("limits")
-                spec = runner.describe_worker(self.options, run, limits, free[-1])
-                path = f"runs/{run}/spec.json"
-                self.workspace.write_json(path, spec | launch, redact=False)
-                active[folder] = free.pop()
-                executor.start(folder)
-            wait_for_slots(limit)
+            while waiting or active:
+                for run in [x for x in active if not executor.running(root / x)]:
+                    active.remove(run)
+                    claims.release(run)
+                    shutil.rmtree(root / run / "tree", ignore_errors=True)  # outputs
+                for run, launch in list(waiting.items()):
+                    if len(active) == limit:
+                        break
+                    self.check_cancelled()
+                    if gpus := claims.claim(run, launch.seed):
+                        self._write_spec(run, waiting.pop(run), gpus)
+                        active.append(run)
+                        executor.start(root / run)
+                time.sleep(runner.POLL_SECONDS * bool(waiting or active))
         finally:
-            for folder in active:
-                executor.end(folder)
+            for run in active:
+                executor.end(root / run)
+            claims.close()
+
+    def _write_spec(self, run: str, launch: _Launch, gpus: Claim) -> None:
+        logger.info(f"running {run}")
+        folder = self.workspace.root / "runs" / run
+        shutil.rmtree(folder, ignore_errors=True)
+        settings = launch.prepare(folder)
+        spec = runner.describe_worker(self.options, run, settings["limits"], gpus)
+        self.workspace.write_json(
+            f"runs/{run}/spec.json", spec | settings, redact=False
+        )
 
     def _prepare(self, side: Side, seed: int, folder: Path) -> Json:
         """Copies a side into a run's folder, and returns the run's launch settings."""

@@ -50,6 +50,7 @@ def _list_scores(result: Json) -> list[tuple[str, str]]:
 
 def _list_notes(result: Json) -> list[str]:
     notes = [f"HEAD ran with its own {k}={v}" for k, v in result["settings"].items()]
+    notes += [f"each tree used its own default of {x}" for x in result["own_defaults"]]
     if result["left_out"]:
         notes.insert(0, f"HEAD was scored with BASE's {', '.join(result['left_out'])}")
     return notes

@@ -11,7 +11,7 @@ from jaxlab.research.storage.journal import Event
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import Plans, StoredComparison, StoredPlan
 from jaxlab.research.types import ToolError
-from jaxlab.research.writeup import descriptions, facts, figures
+from jaxlab.research.writeup import facts, figures
 
 
 class Answer(TypedDict):
@@ -50,7 +50,7 @@ def summarize_plans(ws: Workspace, events: Sequence[Event]) -> list[PlanSummary]
     kinds = "plan", "amendment", "run_end", "look"
     changes = [event.hash for event in events if event.kind in kinds]
     in_loop = frozenset(e.data["plan"] for e in events if e.kind in ("try", "confirm"))
-    omitted = in_loop | descriptions.find_denied_plans(events)
+    omitted = in_loop | history.find_denied_plans(events)
     try:
         return _summarize_at(ws, changes[-1], omitted) if changes else []
     except ToolError, KeyError, ValueError:  # `verify` names the corrupt file

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import TypedDict
 
 from jaxlab.research.storage.journal import Event
-from jaxlab.research.storage.state import Study
+from jaxlab.research.storage.state import Study, find_denials
 
 
 class Message(TypedDict):
@@ -51,5 +51,8 @@ def _find_outcome(events: Sequence[Event], message: str) -> str:
             if data["status"] == "ok" and result.get("next") == "none":
                 return f"Not done: {result['why']}"
             if data["status"] == "ok" and result.get("next") == "run":
-                return f"Done: it is in plan {result['plan_number']}"
+                plan = result["plan_number"]
+                if plan in find_denials(events):
+                    return f"Not done: you denied plan {plan}"
+                return f"Done: it is in plan {plan}"
     return ""

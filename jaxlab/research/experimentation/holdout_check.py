@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from jaxlab.research.experimentation import runner
+from jaxlab.research.experimentation.gpu_claims import GpuClaims
 from jaxlab.research.statistics import alpha_spending, analysis, grouped
 from jaxlab.research.stored_plan import StoredPlan
 from jaxlab.research.tool import Context
@@ -74,9 +75,13 @@ def _run_holdout(
     executor = runner.make_executor(context.options)
     executor.end(folder)  # of an interrupted check
     shutil.rmtree(folder, ignore_errors=True)
+    seed = plan["seeds"][0]
+    claims = GpuClaims(context.options, workspace.root / "runs")
     try:
-        gpus = runner.find_free_gpus(context, executor) or {}
-        spec = runner.prepare_run(context, plan, resolved, plan["seeds"][0], name, gpus)
+        while not (gpus := claims.claim(name, seed)):
+            context.check_cancelled()
+            time.sleep(runner.POLL_SECONDS)
+        spec = runner.prepare_run(context, plan, resolved, seed, name, gpus)
         if trained:
             shutil.copytree(trained, folder / "tree", symlinks=True, dirs_exist_ok=True)
             spec["command"] = ["true"]
@@ -90,4 +95,5 @@ def _run_holdout(
         return workspace.read_json(f"{name}/result.json")
     finally:
         executor.end(folder)
+        claims.close()
         shutil.rmtree(folder.parent, ignore_errors=True)

@@ -36,12 +36,13 @@ from jaxlab.research.tool import Context, Result, tool
 from jaxlab.research.types import Arm, Comparison, Plan, Ref, ToolError
 
 LIMITS = {"wall": 6 * 3600.0, "cpu": 48 * 3600.0, "memory": 64e9, "disk": 20e9}
+"""The limits of a run of a model's code, and the most that a plan may set."""
 NAME = re.compile(r"[A-Za-z0-9][\w.=+-]{0,130}", re.ASCII)
 """A valid name of an arm, or of a comparison (which joins two arm names)."""
 AMENDABLE_FIELDS = {"arms", "comparisons", "seeds", "looks", "factors", "limits"}
 AMENDABLE_FIELDS |= {"min_effect", "alpha"}
 ALL_INPUTS = "copied", "shared"
-ADDED_KEYS = ("rules", "before")
+ADDED_KEYS = ("rules", "before", "void")
 """Keys that registration adds to a proposed plan."""
 
 
@@ -457,7 +458,8 @@ def _name_holdout(plans: Plans) -> str | None:
 
 def read_plans(workspace: Workspace, events: Sequence[Event]) -> Plans:
     """Returns the plans that `events` have registered, by number."""
-    return {n: read_plan(workspace, n) for n in registration_events(events)}
+    plans = {n: read_plan(workspace, n) for n in registration_events(events)}
+    return history.mark_void(workspace, plans)
 
 
 def registration_events(events: Sequence[Event]) -> dict[int, Event]:

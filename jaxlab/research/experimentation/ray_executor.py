@@ -29,10 +29,6 @@ class RayExecutor:
             ) from None
         ray = self._ray
         self._env = environment.run_environment(options)
-        self._resources = {
-            "num_cpus": float(options.get("run_cpus", 1)),
-            "num_gpus": float(options.get("run_gpus", 0)),
-        }
         if not ray.is_initialized():
             ray_cluster.join(
                 ray,
@@ -41,6 +37,11 @@ class RayExecutor:
                 namespace="jaxlab.research",
                 log_to_driver=False,
             )
+        has_gpus = "GPU" in ray.cluster_resources()
+        self._resources = {
+            "num_cpus": float(options.get("run_cpus", 1)),
+            "num_gpus": float(options.get("run_gpus", has_gpus)),
+        }
 
     def start(self, folder: Path) -> None:
         """Starts a detached actor for the run."""

@@ -32,6 +32,7 @@ from jaxlab.research.experimentation import (
     snapshots,
     worker,
 )
+from jaxlab.research.experimentation.gpu_claims import Claim, GpuClaims
 from jaxlab.research.patching import patches
 from jaxlab.research.statistics import analysis
 from jaxlab.research.storage.journal import hash_json
@@ -268,6 +269,7 @@ def run_all(
     max_active = max_concurrent_runs(context.options)
     unfinished = {item[2]: item for item in wanted}
     active: list[str] = []
+    claims = GpuClaims(context.options, root)
     try:
         while True:
             previous = active
@@ -280,9 +282,13 @@ def run_all(
                     _record_end(context, run)
                     del unfinished[run]
             active = [run for run in active if run in unfinished]
-            waiting = [run for run in unfinished if run not in active]
-            for run in waiting[: max(0, max_active - len(active))]:
-                if (gpus := find_free_gpus(context, backend)) is not None:
+            for run in set(previous) - set(active):
+                claims.release(run)
+            if len(active) < max_active and unfinished:
+                _check_first_rows(context, backend, plan, active)
+            for run in [run for run in unfinished if run not in active]:
+                seed = plan["seeds"][unfinished[run][0]]
+                if len(active) < max_active and (gpus := claims.claim(run, seed)):
                     context.admit_plan(number)
                     _start_run(context, backend, number, plan, unfinished[run], gpus)
                     active.append(run)
@@ -301,6 +307,8 @@ def run_all(
             _cancel(context, backend, run)
         patches.remove_trees(context.workspace)
         raise
+    finally:
+        claims.close()
 
 
 def _review_run(
@@ -346,17 +354,14 @@ def _review_run(
     raise ToolError(f"{reason}. Amend the plan, or call open, try or confirm again")
 
 
-def find_free_gpus(context: Context, backend: Executor) -> dict[str, str] | None:
-    """Returns a GPU slot that no run of the study holds; None if all are taken."""
-    options = context.options
-    slots = [] if "recorded" in options else environment.gpu_slots(options)
-    if not slots:
-        return {}
-    for path in context.workspace.root.glob("runs/*/spec.json"):
-        if not path.with_name("result.json").exists() and backend.running(path.parent):
-            with contextlib.suppress(ValueError):
-                slots.remove(json.loads(path.read_text()).get("gpus"))
-    return next(iter(slots), None)
+def _check_first_rows(
+    context: Context, backend: Executor, plan: StoredPlan, active: Sequence[str]
+) -> None:
+    """Cancels the `active` runs and raises `ToolError` if the arms score other rows."""
+    if mismatch := analysis.describe_row_mismatch(context.workspace, plan):
+        for run in active:
+            _cancel(context, backend, run)
+        raise ToolError(f"{mismatch}. No alpha was spent")
 
 
 def _log_environment(options: dict[str, Any]) -> None:
@@ -385,7 +390,7 @@ def _start_run(
     number: int,
     plan: StoredPlan,
     item: tuple[int, str, str],
-    gpus: dict[str, str],
+    gpus: Claim,
 ) -> None:
     i, arm, run = item
     resolved = plan["resolved"][arm]
@@ -422,7 +427,7 @@ def prepare_run(
     resolved: dict[str, Any],
     seed: int,
     name: str,
-    gpus: dict[str, str],
+    gpus: Claim,
     is_recorded: bool = False,
 ) -> dict[str, Any]:
     """Fills the workspace's folder `name` for a run of an arm, and returns its spec."""
@@ -450,7 +455,8 @@ def prepare_run(
     }
     if not is_recorded:  # a recorded run's project need not exist
         spec |= arms.launch_spec(resolved, Path(plan["trainer"]), config, folder, tree)
-    if spec.get("sandboxed"):  # a model's code receives no secrets
+    if spec.get("sandboxed"):  # a model's code is limited, and receives no secrets
+        spec["limits"] = preregistration.LIMITS | limits
         spec["unset"] = environment.passed_secrets(context.options)
     if "reads" in spec:  # an interrupted external program restarts from scratch
         work = folder / "work"
@@ -461,15 +467,16 @@ def prepare_run(
 
 
 def describe_worker(
-    options: dict[str, Any], run: str, limits: dict[str, Any], gpus: dict[str, str]
+    options: dict[str, Any], run: str, limits: dict[str, Any], gpus: Claim
 ) -> dict[str, Any]:
     """Returns the part of a worker's spec that does not depend on its program."""
     return {
         "run_id": run,
-        "limits": preregistration.LIMITS | limits,
+        "limits": limits,
         "keep_checkpoints": bool(options.get("keep_checkpoints")),
         "env": {"host": platform.node(), "python": platform.python_version()},
-        "gpus": gpus,
+        "gpus": gpus.variables,
+        "gpu_locks": gpus.locks,
         "variables": environment.gpu_memory_variables(options),
         "secrets": environment.passed_secrets(options),
         "configs": options.get("configs", []),

@@ -25,6 +25,7 @@ import functools
 import glob
 import hashlib
 import json
+import math
 import os
 import re
 import resource
@@ -76,7 +77,9 @@ class _StageRunner:
             signal.signal(signum, lambda received, _: self.signals.append(received))
         self.peak_memory = 0
         self._folder = folder
-        self._limits = limits
+        self._limits = (
+            dict.fromkeys(("wall", "cpu", "memory", "disk"), math.inf) | limits
+        )
         self._started = time.monotonic()
         self._copied_bytes = _disk_usage(folder / "tree")  # the run did not write these
 
@@ -107,13 +110,14 @@ class _StageRunner:
         limits = self._limits
         interval = 0.01  # short at first, so that a brief run is also measured
         while _wait(child, interval) is None and not self.signals:
-            memory = sum(_descendants(child).values())
+            memory = _measure_memory(_descendants(child))
             self.peak_memory = max(self.peak_memory, memory)
             if time.monotonic() - self._started > limits["wall"]:
                 return "timeout", f"took more than {limits['wall']:g} s"
             if self.peak_memory > limits["memory"]:
                 return "failed", f"used more than {limits['memory']} bytes of memory"
-            if _disk_usage(self._folder) - self._copied_bytes > limits["disk"]:
+            max_bytes = self._copied_bytes + limits["disk"]
+            if math.isfinite(max_bytes) and _disk_usage(self._folder) > max_bytes:
                 return "failed", f"wrote more than {limits['disk']} bytes"
             interval = min(2 * interval, 0.5)
         return None
@@ -131,6 +135,7 @@ def main(folder: Path) -> None:
         return
     write_process_file(folder, os.getpid(), _start_ticks())
     spec = json.loads((folder / "spec.json").read_text())
+    _share_gpu_locks(spec)
     started = time.time()
     runner = _StageRunner(folder, spec["limits"])
     signals = runner.signals
@@ -206,9 +211,18 @@ def main(folder: Path) -> None:
                 shutil.rmtree(parent / "checkpoints", ignore_errors=True)
 
 
+def _share_gpu_locks(spec: dict[str, Any]) -> None:
+    """Keeps the driver's claim on the run's GPUs until exit; see `gpu_claims`."""
+    for path in spec.get("gpu_locks", ()):
+        fcntl.flock(os.open(path, os.O_RDWR | os.O_CREAT), fcntl.LOCK_SH)
+
+
 def _set_environment(spec: dict[str, Any]) -> None:
     """Sets this process's environment variables, which the commands inherit."""
     os.environ.update(spec.get("gpus", {}) | spec.get("variables", {}))
+    # The order of a set of strings is as random as the seed, and no more.
+    seed = spec.get("config", {}).get("seed") or 0
+    os.environ.setdefault("PYTHONHASHSEED", str(seed % 2**32))
     for name in spec.get("unset", ()):
         os.environ.pop(name, None)
 
@@ -355,7 +369,7 @@ def redact_logs(folder: Path, spec: dict[str, Any]) -> None:
 def _list_secrets(spec: dict[str, Any]) -> list[str]:
     """Returns each form of the `secrets` and of those in `.env`, longest first."""
     values = [os.environ.get(name, "") for name in spec.get("secrets", ())]
-    values += dotenv_files.list_secrets(spec.get("configs", ()))
+    values += dotenv_files.list_values(spec.get("configs", ()), spec.get("config", {}))
     values += re.findall(r"://[^/\s:@]*:([^/\s@]+)@", " ".join(values))  # passwords
     forms = set()
     for value in values:
@@ -416,7 +430,7 @@ def classify_exit(
     if rc != 0:
         if "is not finite" in tail:  # the trainer's error for a NaN or infinite step
             return "diverged", last
-        if rc == -signal.SIGXCPU:
+        if rc == -signal.SIGXCPU and "cpu" in spec["limits"]:
             return "failed", f"used more than {spec['limits']['cpu']:g} s of CPU"
         if "out" in spec and ("No such file" in last or "Permission denied" in last):
             last += "; list the program's inputs under `data` in its TOML file"
@@ -483,8 +497,9 @@ def _start_ticks() -> int:
 def _apply_limits(limits: dict[str, float]) -> None:
     """In the child: sets the CPU limit, and arranges to die with the worker."""
     signal.signal(signal.SIGINT, signal.SIG_DFL)
-    cpu = int(limits["cpu"])
-    resource.setrlimit(resource.RLIMIT_CPU, (cpu, cpu + 5))
+    if math.isfinite(limits["cpu"]):
+        cpu = int(limits["cpu"])
+        resource.setrlimit(resource.RLIMIT_CPU, (cpu, cpu + 5))
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
 
@@ -544,6 +559,20 @@ def _descendants(child: subprocess.Popen) -> dict[int, int]:
             with contextlib.suppress(ChildProcessError):
                 os.waitpid(pid, os.WNOHANG)
     return resident
+
+
+def _measure_memory(resident: dict[int, int]) -> int:
+    """Returns the bytes of some processes, of which a shared page counts once.
+
+    `resident` has each one's resident bytes by pid, which count all such pages.
+    """
+    sizes = dict(resident)
+    for pid in resident if len(resident) > 1 else ():
+        with contextlib.suppress(OSError):  # it has just exited
+            text = Path(f"/proc/{pid}/smaps_rollup").read_text()
+            if match := re.search(r"^Pss: +(\d+) kB", text, re.MULTILINE):
+                sizes[pid] = 1024 * int(match[1])
+    return sum(sizes.values())
 
 
 def _disk_usage(folder: Path) -> int:

@@ -6,8 +6,10 @@ only the standard library.
 
 import contextlib
 import ctypes
+import glob
 import json
 import os
+import pathlib
 import resource
 import signal
 import struct
@@ -58,6 +60,19 @@ def landlock_version() -> int:
     return max(libc.syscall(SYS_CREATE_RULESET, None, 0, 1), 0)
 
 
+def list_sockets() -> set[str]:
+    """Returns the named Unix sockets of this machine's services.
+
+    Those of another network namespace, such as Docker's in a container, are found only
+    under /run.
+    """
+    with open("/proc/net/unix", errors="surrogateescape") as table:
+        paths = [line.rstrip("\n").split(None, 7)[-1] for line in table]
+    for pattern in "/run/*", "/run/*/*", "/run/user/*/*":
+        paths += glob.glob(pattern)
+    return {x for x in paths if x.startswith("/") and pathlib.Path(x).is_socket()}
+
+
 def confine(folder: str, readable: Sequence[str], writable: Sequence[str] = ()) -> None:
     """Irreversibly restricts this process with namespaces and Landlock.
 
@@ -76,14 +91,23 @@ def confine(folder: str, readable: Sequence[str], writable: Sequence[str] = ()) 
     version = landlock_version()
     if version < 1:
         raise OSError("the kernel has no Landlock")
+    sockets = list_sockets()  # a new network namespace lists none
     if libc.unshare(CLONE_NEWUSER | CLONE_NEWPID | CLONE_NEWNET) != 0:
         error = ctypes.get_errno()
         raise OSError(error, f"cannot create namespaces: {os.strerror(error)}")
+    has_own_mounts = libc.unshare(CLONE_NEWNS) == 0
+
+    def bind(source: str, target: str) -> bool:
+        paths = os.fsencode(source), os.fsencode(target)
+        flags = ctypes.c_ulong(MS_BIND)
+        return has_own_mounts and libc.mount(*paths, None, flags, None) == 0
+
+    for path in sockets:  # Landlock leaves them open
+        if not bind(os.devnull, path) and os.access(path, os.W_OK):
+            raise OSError(f"cannot hide the socket {path}")
     # multiprocessing needs /dev/shm. If this fails, Landlock denies the host's.
-    if not folder.startswith("/dev/shm/") and libc.unshare(CLONE_NEWNS) == 0:
-        libc.mount(
-            os.fsencode(folder), b"/dev/shm", None, ctypes.c_ulong(MS_BIND), None
-        )
+    if not folder.startswith("/dev/shm/"):
+        bind(folder, "/dev/shm")
     rights = FS_RIGHTS[max(v for v in FS_RIGHTS if v <= version)]
     net = ACCESS_TCP if version >= 4 else 0
     scopes = SCOPES if version >= 6 else 0

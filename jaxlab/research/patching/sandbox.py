@@ -5,8 +5,8 @@ its own folder, and write only that folder. A new network namespace has no conne
 a seccomp filter allows threads but no new processes, and rlimits bound CPU time,
 memory, open files and file size. The environment holds only PATH, HOME and TMPDIR. If
 the kernel lacks any of this the code is rejected: there is no weaker mode. A patched
-run may start processes, which are confined like it and end with it. It can also reach
-the user's named Unix sockets; see `launcher.forbid_processes`.
+run may start processes, which are confined like it and end with it. It can make Unix
+sockets, but those that exist at its start are hidden from it.
 
 `check` tests the sandbox with escape attempts against targets that it sets up itself;
 `run` calls it once per process.

@@ -50,7 +50,7 @@ def check_build(workspace: Workspace) -> Iterator[str]:
 
 
 def list_later_changes(events: Sequence[Event]) -> list[str]:
-    """Returns the plans and retractions that have outdated a study's paper."""
+    """Returns the retractions, and then the plans, that have outdated a paper."""
     builds = _list_builds(events)
     changes = []
     for event in events[builds[-1].i + 1 :] if builds else ():
@@ -58,7 +58,7 @@ def list_later_changes(events: Sequence[Event]) -> list[str]:
             changes.append(f"plan {event.data['n']} came after the paper")
         elif event.kind == "retract":
             changes.append(f"try {event.data['n']} was retracted after the paper")
-    return changes
+    return sorted(changes, key=lambda change: "retracted" not in change)
 
 
 def _list_builds(events: Sequence[Event]) -> list[Event]:

@@ -126,6 +126,8 @@ def reserved_alpha(
     if not plan["comparisons"]:
         return 0.0
     taken = analysis.completed_looks(workspace, plan)
+    if not taken and analysis.describe_row_mismatch(workspace, plan):
+        return 0.0  # it has ended without a test
     if amendment is not None:
         # Runs that finish after the amendment do not add looks to the replaced plan.
         taken = taken[: amendment.get("before", {}).get("looks", len(taken))]

@@ -136,6 +136,20 @@ def describe_rows(workspace: Workspace, plan: StoredPlan) -> row_scores.Record:
     return records[0] if len(kinds) == 1 else {}
 
 
+def describe_row_mismatch(workspace: Workspace, plan: StoredPlan) -> str:
+    """Returns why the rows of a test's first seed cannot be paired, or ""."""
+    counts = {}
+    kinds = set()
+    for arm, runs in plan["runs"].items() if plan.get("rows") else ():
+        if record := (read_result(workspace, runs[0]) or {}).get("row_scores"):
+            counts[arm] = record["count"]
+            kinds.add((record["count"], record["ids"]))
+    if len(kinds) < 2:
+        return ""
+    sizes = ", ".join(f"{arm} has {count}" for arm, count in counts.items())
+    return f"the runs scored different rows ({sizes}); make them score the same ones"
+
+
 def count_rows(workspace: Workspace, plan: StoredPlan) -> int:
     """Returns the number of rows that a plan tests on; 0 if its runs' rows differ."""
     return describe_rows(workspace, plan).get("count", 0)

@@ -2,13 +2,14 @@
 
 import math
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from jaxlab.research.statistics import analysis, hypothesis_tests, matched_budget
 from jaxlab.research.statistics.matched_budget import TOKEN_FIELDS
-from jaxlab.research.storage.journal import canonical_json
+from jaxlab.research.storage.journal import Event, canonical_json
+from jaxlab.research.storage.state import find_denials
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import EarlierStudy, Plans, StoredPlan
 from jaxlab.research.tool import Context
@@ -50,7 +51,35 @@ def load_plans(workspace: Workspace) -> Plans:
     """Returns every registered plan by number, including amended ones."""
     paths = [f for f in workspace.files("plans") if f.endswith(".json")]
     numbers = sorted(int(Path(path).stem) for path in paths)
-    return {n: workspace.read_json(f"plans/{n}.json") for n in numbers}
+    plans = {n: workspace.read_json(f"plans/{n}.json") for n in numbers}
+    return mark_void(workspace, plans)
+
+
+def find_denied_plans(events: Sequence[Event]) -> set[int]:
+    """Returns the plans that the user denied before they had started any run."""
+    started = {
+        e.data["plan"] for e in events if e.kind == "run_start" and "plan" in e.data
+    }
+    return find_denials(events) - started
+
+
+def mark_void(workspace: Workspace, plans: Plans) -> Plans:
+    """Marks the denied amendments of finished plans, whose results thus stand."""
+    amendments = {n: plan["amends"] for n, plan in plans.items() if plan["amends"]}
+    denied = find_denied_plans(workspace.read_events()) if amendments else set()
+    plans = dict(plans)
+    for n in sorted(denied & amendments.keys(), reverse=True):
+        if amendment_of(plans, n) is None:
+            plans[n] = plans[n].copy()
+            plans[n]["void"] = _has_result(workspace, plans, amendments[n], denied)
+    return plans
+
+
+def _has_result(workspace: Workspace, plans: Plans, n: int, denied: set[int]) -> bool:
+    """Returns whether plan `n` is over, or the one before it if `n` was denied."""
+    if n in denied and (earlier := plans[n]["amends"]):
+        return _has_result(workspace, plans, earlier, denied)
+    return analysis.summarize(workspace, plans[n])["over"]
 
 
 def fact_specs(
@@ -83,7 +112,8 @@ def name_verdicts(study: EarlierStudy) -> dict[str, str]:
 
 def amendment_of(plans: Plans, n: int) -> StoredPlan | None:
     """Returns the amendment that replaced plan `n`, or None if the plan is active."""
-    return next((plan for plan in plans.values() if plan["amends"] == n), None)
+    amendments = (plan for plan in plans.values() if plan["amends"] == n)
+    return next((plan for plan in amendments if not plan.get("void")), None)
 
 
 def plan_verdicts(

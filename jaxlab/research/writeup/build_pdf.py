@@ -18,7 +18,6 @@ from jaxlab.research.tool import Context, Result, tool
 from jaxlab.research.types import ToolError
 from jaxlab.research.writeup import (
     caveats,
-    descriptions,
     fonts,
     manuscript,
     rendered,
@@ -32,6 +31,7 @@ from jaxlab.research.writeup.manuscript import (
 from jaxlab.research.writeup.markdown import paper
 from jaxlab.system.package import installed_versions
 
+EARLIER_PAPERS = "earlier-papers"
 RULE_BASED_FOOTER = (
     "Written by a rule-based driver, not by a person or a language model."
 )
@@ -121,7 +121,7 @@ def draft_section(
     if plan in withdrawn:
         raise ToolError(f"plan {plan} has a retracted try; describe another")
     plans = {n: body for n, body in plans.items() if n not in withdrawn}
-    denied = descriptions.find_denied_plans(context.events()) - {plan}
+    denied = history.find_denied_plans(context.events()) - {plan}
     plans = {n: p for n, p in plans.items() if n not in denied}
     untested = plans and not any(p["comparisons"] for p in plans.values())
     if plan is None and untested:
@@ -189,6 +189,7 @@ def compile_paper(context: Context) -> Result:
     if problems:
         raise ToolError("\n".join(problems[:20]))
     footer = authorship_footer(context.options)
+    _keep_earlier_paper(workspace)
     build, refs = paper.prepare_build(workspace, footer)
     for name, text in paper.render_sources(workspace, build).items():
         refs.append(workspace.write_text(f"paper/{name}", text))
@@ -204,6 +205,19 @@ def compile_paper(context: Context) -> Result:
     refs.append(workspace.write_json(BUILD_INFO_PATH, build))
     value = {"pages": build["pages"], "warnings": build["warnings"]}
     return Result(value, rendered.withhold_hashes(context, refs))
+
+
+def _keep_earlier_paper(workspace: Workspace) -> None:
+    """Copies the compiled paper into `EARLIER_PAPERS`, unless it is there."""
+    if not workspace.exists("paper/paper.pdf"):
+        return
+    current = (workspace.root / "paper/paper.pdf").read_bytes()
+    kept = list(workspace.root.glob(f"{EARLIER_PAPERS}/*/paper.pdf"))
+    if any(path.read_bytes() == current for path in kept):
+        return
+    for path in workspace.root.glob("paper/*.pdf"):
+        copy = f"{EARLIER_PAPERS}/{len(kept) + 1}/{path.name}"
+        workspace.write_bytes(copy, path.read_bytes())
 
 
 def tool_versions() -> dict[str, str]:

@@ -7,21 +7,11 @@ from collections.abc import Sequence
 from jaxlab.research.experimentation import preregistration
 from jaxlab.research.statistics import history
 from jaxlab.research.statistics.attempts import Attempt, list_lineage
-from jaxlab.research.storage.journal import Event
-from jaxlab.research.storage.state import find_denials
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import NumberedPlan, StoredPlan, read_prior_knowledge
 from jaxlab.research.types import ToolError
 
 _RATIONALE = re.compile(r"(, (so|since|which)|,? because) .*|\.$")
-
-
-def find_denied_plans(events: Sequence[Event]) -> set[int]:
-    """Returns the plans that the user denied before they had started any run."""
-    started = {
-        e.data["plan"] for e in events if e.kind == "run_start" and "plan" in e.data
-    }
-    return find_denials(events) - started
 
 
 def describe_arms(

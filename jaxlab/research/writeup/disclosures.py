@@ -29,6 +29,8 @@ def required_disclosures(workspace: Workspace) -> list[str]:
         items.append(f"Failed runs that were retried, not counted above: {count}.")
     items += _measured_budgets(workspace, plans)
     for n, plan in tracked.items():
+        if plan.get("void"):
+            continue  # the appendix lists it as denied
         if plan["amends"] is not None:
             items.append(_amendment(workspace, plans, n, plan["amends"]))
         elif plan["comparisons"] and history.amendment_of(plans, n) is None:

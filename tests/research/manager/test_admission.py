@@ -6,6 +6,7 @@ from jaxlab import research
 from jaxlab.commands.research import main
 from jaxlab.errors import UserError
 from jaxlab.research.review.checks import check_looks
+from jaxlab.research.statistics import history
 from jaxlab.research.storage.workspace import open_workspace
 from tests.research.support.control import Simulation
 from tests.research.support.runs import QUESTION, events_of, make_options
@@ -169,3 +170,15 @@ def test_rules_write_a_paper_without_the_denied_plan(tmp_path):
     assert outcome.code == 0, outcome
     assert research.status(folder)["runs"] == {"done": 4}
     assert research.replay(folder, tmp_path / "replay").code == 0
+
+
+def test_a_denied_amendment_does_not_replace_a_finished_plan(scripted):
+    scripted.decide = lambda request: request["target"] != "plan-2"
+    amendment = {"plan": 1, "why": "More.", "changes": {"seeds": [1, 2, 3, 4]}}
+    scripted.script = [
+        [scripted.propose(2), run_plan(1)],
+        [("amend_plan", amendment), run_plan(2)],
+    ]
+    assert scripted.run().code == 0
+    plans = history.load_plans(open_workspace(scripted.root))
+    assert plans[2]["amends"] == 1 and history.amendment_of(plans, 1) is None

@@ -4,6 +4,7 @@ import os
 import socket
 import subprocess
 import sys
+import tempfile
 
 import pytest
 
@@ -180,3 +181,20 @@ def test_named_unix_sockets_are_closed(tmp_path, monkeypatch, kind, call):
         server.bind("server")
         code = f"from socket import *; socket(AF_UNIX, {kind}).{call}'../server')"
         assert "PermissionError" in run(code, tmp_path / "in").output
+
+
+@needs_sandbox
+def test_a_run_that_may_use_sockets_cannot_reach_a_service(tmp_path):
+    (inside := tmp_path / "in").mkdir()
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        socket.socket(socket.AF_UNIX) as service,
+    ):
+        service.bind(f"{folder}/service")
+        service.listen()
+        code = "import socket, sys; socket.socket(socket.AF_UNIX).connect(sys.argv[1])"
+        program = [sys.executable, "-c", code, service.getsockname()]
+        confined = sandbox.confined_command(program, inside, Limits(processes=4096))
+        subprocess.run(program, check=True)
+        result = subprocess.run(confined, cwd=inside, capture_output=True, text=True)
+    assert "ConnectionRefusedError" in result.stderr

@@ -7,8 +7,8 @@ import pytest
 from jaxlab import research
 from jaxlab.research.manager.rule_model import Action, make_policy
 from jaxlab.research.review.verify import verify
-from jaxlab.research.statistics import hypothesis_tests
-from jaxlab.research.writeup import build_pdf, descriptions, figures, rendered
+from jaxlab.research.statistics import history, hypothesis_tests
+from jaxlab.research.writeup import build_pdf, figures, rendered
 from jaxlab.research.writeup.markdown import render
 from tests.research.support import scripted
 from tests.research.support.runs import assert_verifies, events_of, text_of
@@ -107,7 +107,7 @@ def test_denied_plan_is_no_result_unless_it_had_started(tmp_path):
             context.record(
                 "human", message=target, command="deny", text="", target=target
             )
-        assert descriptions.find_denied_plans(context.events()) == {1}
+        assert history.find_denied_plans(context.events()) == {1}
 
 
 def test_footer_names_every_model():

@@ -9,7 +9,7 @@ from jaxlab.research.experimentation import preregistration
 from jaxlab.research.statistics import analysis, attempts, history
 from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import Plans
-from jaxlab.research.writeup import caveats, descriptions, disclosures, tables
+from jaxlab.research.writeup import caveats, disclosures, tables
 from jaxlab.research.writeup.facts import Ledger, fact_id
 from jaxlab.research.writeup.markdown import program, supplement
 
@@ -30,7 +30,7 @@ def format_appendix(workspace: Workspace, ledger: Ledger) -> str:
         return ""
     tries = attempts.list_attempts(workspace)
     rows = [_summarize_tries(workspace, plans, tries)] if tries else []
-    denied = descriptions.find_denied_plans(workspace.read_events())
+    denied = history.find_denied_plans(workspace.read_events())
     withdrawn = caveats.read_retractions(workspace).by_plan
     for n in sorted(plans.keys() - {attempt.plan for attempt in tries}):
         names = [program.format_arm(arm["name"]) for arm in plans[n]["arms"]]

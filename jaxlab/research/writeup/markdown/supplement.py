@@ -12,7 +12,6 @@ from jaxlab.research.storage.workspace import Workspace
 from jaxlab.research.stored_plan import Plans
 from jaxlab.research.writeup import (
     caveats,
-    descriptions,
     disclosures,
     facts,
     scripts,
@@ -170,7 +169,7 @@ def _arms_table(
     metrics = list(dict.fromkeys(escape(plan["metric"]) for plan in plans.values()))
     withdrawn = caveats.read_retractions(workspace).by_plan
     events = workspace.read_events()
-    denied = descriptions.find_denied_plans(events)
+    denied = history.find_denied_plans(events)
     denied_later = find_denials(events) - denied
     rows = []
     for n, plan in plans.items():
