@@ -46,10 +46,12 @@ class Replicas:
         (1.5, 3.0)
     """
 
-    __slots__ = ("stacked",)
+    __slots__ = ("_is_padded", "stacked")
 
-    def __init__(self, stacked: Any) -> None:
+    def __init__(self, stacked: Any, is_padded: bool = False) -> None:
+        """`is_padded` marks the result of a batch that had to repeat examples."""
         self.stacked = stacked
+        self._is_padded = is_padded
 
     def mean(self, *args: Any, **kwargs: Any) -> ArrayLike:
         """Returns the mean of a scalar over the replicas."""
@@ -59,6 +61,12 @@ class Replicas:
     def sum(self, *args: Any, **kwargs: Any) -> ArrayLike:
         """Returns the sum of a scalar over the replicas, such as a count of tokens."""
         self._check_scalar()
+        if self._is_padded:
+            raise ValueError(
+                f"the batch did not divide among {len(self.stacked)} replicas, so this "
+                "sum would count some examples twice: drop an epoch's last batch, or "
+                "pad it and mask the padding"
+            )
         return self.stacked.sum(*args, **kwargs)
 
     def item(self) -> Any:

@@ -13,10 +13,8 @@ from jaxlab.optim.keys import is_raw_key, is_typed_key
 from jaxlab.optim.loop import trees
 from jaxlab.optim.loop._compat import is_jitted, read_jit_options
 from jaxlab.optim.replicas import get_exchanged, get_field, is_array, list_outer_states
-from jaxlab.system.logs import get_logger
 from jaxlab.system.replicas import is_boxed
 
-logger = get_logger(__name__)
 Selection = Collection[int | str]
 """Arguments, by position or name."""
 
@@ -174,7 +172,7 @@ def _infer_state(
     is such arguments before the optimizer's state. The state is all models, and the
     other arguments at the positions `leading`, which precede the optimizer's state.
 
-    A step need not follow this convention. `tables.check_batch` and `warn_if_ambiguous`
+    A step need not follow this convention. `tables.check_batch` and `check_unambiguous`
     detect a wrong guess.
     """
     param_shapes = _count_param_shapes(values)
@@ -199,13 +197,13 @@ def _infer_state(
     return [x.name or x.position or 0 for x in state if x not in batch]
 
 
-def warn_if_ambiguous(
+def check_unambiguous(
     arguments: Sequence[Argument],
     values: Sequence[Any],
     is_state: Sequence[bool],
     batch: Collection[str],
 ) -> None:
-    """Warns of arguments that were inferred to be state, but may be the batch.
+    """Raises ValueError for an argument that was taken for state, but may be a batch.
 
     Real state comes back from the step as `Replicas`, and is passed as such in the
     second call. An argument that is still plain then is either a constant, which is
@@ -227,7 +225,7 @@ def warn_if_ambiguous(
             names.append(str(argument))
     if names:
         divided = ", ".join(batch) or "nothing"
-        logger.warning(
+        raise ValueError(
             f"the batch is ambiguous: the replicas divide {divided}, and each "
             f"receives all of {', '.join(names)}. List all arguments that are not "
             "the batch in state_args, or in shared_args if they are read-only"

@@ -264,7 +264,7 @@ def _check_lockstep(
         jax.eval_shape(probe_all)
     if any(varying):
         raise ValueError(
-            "the step may skip noloco's update on some replicas, which would deadlock "
-            "the exchange: always keep the state that it returns, and skip steps "
-            "inside it, as in noloco(optax.apply_if_finite(inner, 3), ...)"
+            "the step may skip the optimizer's update on some replicas, which would "
+            "deadlock the exchange: always keep the state that it returns, and skip "
+            "steps by making optax.apply_if_finite(inner, 3) the inner optimizer"
         )

@@ -46,7 +46,8 @@ class LabelWatcher:
                 raise ValueError(
                     f"the replicas get different values of {name}, as if each had its "
                     "own data, from which this optimizer may learn almost nothing: "
-                    "shuffle the examples, use compressed_gossip with its defaults, or "
+                    "shuffle the examples, use the defaults of compressed_gossip and "
+                    "replicate_step, or "
                     "write optax.chain(jaxlab.optim.correct_drift("
                     f"axis_size={self._replicas}), tx)"
                 )

@@ -11,6 +11,7 @@ from jax.core import Tracer
 from jax.sharding import Mesh
 
 from jaxlab.optim.loop import (
+    batch_norm,
     callbacks,
     carry,
     diagnosis,
@@ -24,11 +25,11 @@ from jaxlab.optim.loop.arguments import (
     Form,
     Role,
     assign_roles,
+    check_unambiguous,
     find_form,
     find_state,
     inspect_step,
     name_batch,
-    warn_if_ambiguous,
 )
 from jaxlab.optim.loop.integers import Integers
 from jaxlab.optim.loop.layout import (
@@ -63,6 +64,7 @@ def replicate_step(
     state_args: Collection[int | str] | None = None,
     shared_args: Collection[int | str] = (),
     axis_name: str = "replica",
+    sync_batch_norm: bool = True,
 ) -> ReplicatedStep:
     """Returns a compiled step that runs `step` on every replica, with its signature.
 
@@ -78,13 +80,14 @@ def replicate_step(
       all NNX objects, and all `Replicas`;
     - its own version of any PRNG key;
     - its share of the leading axis of all other arrays, which are the global batch. If
-      that does not divide evenly, its first examples are repeated, with a warning;
+      that does not divide evenly, its first examples are repeated, with a warning,
+      and `sum()` of that call's results is refused;
     - scalars, and leaves that are not arrays, unchanged. Without a `jit`, a Python
       integer stays one. If it changes between calls, it is traced where `step` allows.
 
     List tables, such as class weights, in `shared_args`. A call that would divide an
-    array which the step indexes or samples is rejected. If an argument that is not
-    divided might be the batch, the second call logs a warning.
+    array which the step indexes or samples is rejected. So is the second call, if an
+    argument that is not divided might be the batch.
 
     The step logs a warning if a replica is ruined, if the replicas' counters drift
     apart, or if it all-reduces its gradient. Given a state from `replicate_state`, it
@@ -98,6 +101,9 @@ def replicate_step(
         shared_args: positions or names of read-only arguments that every replica
             receives unchanged, such as frozen weights and tables.
         axis_name: as passed to `noloco`.
+        sync_batch_norm: whether BatchNorm averages its statistics over the replicas, if
+            the optimizer corrects for their own data. Each layer then waits for two
+            small all-reduces a step. Pass False for shuffled data on a slow link.
 
     Returns:
         The step. Its method `lower` is that of a jitted function, and
@@ -121,7 +127,7 @@ def replicate_step(
         (3.0, [0.5, 0.5, 0.5])
     """
     layout = make_layout(replicas, axis_name)
-    return ReplicatedStep(step, layout, state_args, shared_args)
+    return ReplicatedStep(step, layout, state_args, shared_args, sync_batch_norm)
 
 
 class Call(NamedTuple):
@@ -154,6 +160,8 @@ class _Structure(NamedTuple):
     is_boxed: tuple[bool, ...]
     """For each array, whether it is returned in `Replicas`."""
     has_modules: bool
+    is_padded: bool
+    """Whether some examples were used twice."""
 
 
 class _LastCall(NamedTuple):
@@ -174,12 +182,14 @@ class ReplicatedStep:
         layout: Layout,
         state_args: Collection[int | str] | None,
         shared_args: Collection[int | str],
+        sync_batch_norm: bool = True,
     ):
         functools.update_wrapper(self, step, updated=())
         self.layout = layout
         self._signature = inspect_step(step)
         self._state_args = None if state_args is None else _as_tuple(state_args)
         self._shared_args = _as_tuple(shared_args)
+        self._sync_batch_norm = sync_batch_norm
         self._transforms: tuple[_Transform, ...] = ()
         self._programs: dict[Any, _Program] = {}
         self._integers = Integers()
@@ -205,10 +215,10 @@ class ReplicatedStep:
             except Exception as error:  # JAX raises a bare one for some callbacks
                 callbacks.explain_error(error)
                 raise
-            skeleton, is_boxed, has_modules = structure.value
+            skeleton, is_boxed, has_modules, is_padded = structure.value
             # This is three times as fast as unflattening a tree that has the boxes.
             pairs = zip(arrays, is_boxed, strict=True)
-            arrays = [Replicas(x) if flag else x for x, flag in pairs]
+            arrays = [Replicas(x, is_padded) if flag else x for x, flag in pairs]
             outputs = skeleton.fill(arrays)
             if has_modules:
                 outputs = trees.merge_modules(outputs, TAG, inner=False)
@@ -382,7 +392,7 @@ class ReplicatedStep:
         inputs, _ = trees.partition(values)
         batch = name_batch(arguments, values, roles)
         if self._state_args is None and form == Form.REPLICAS:
-            warn_if_ambiguous(arguments, values, is_state, batch.values())
+            check_unambiguous(arguments, values, is_state, batch.values())
         shapes = {i: inputs[i].shape for i in batch}
         for earlier in self._programs.values():
             _check_not_fed_back(earlier.batch_shapes, shapes)
@@ -391,9 +401,10 @@ class ReplicatedStep:
         step = mapping.FlatStep(flat_call, roles, batch)
         mapped = mapping.map_stacked(step, self.layout)
         donate = [i for i in donated if roles[i] != Role.KEY]
-        run = self._jit(mapped, state, donate, form)
+        is_padded = any(shape[0] % self.layout.size for shape in shapes.values())
+        run = self._jit(mapped, state, donate, form, is_padded)
         check_drift_order(values)
-        watched = batch if may_drift(values) else {}
+        watched = batch if may_drift(values) or not self._sync_batch_norm else {}
         return _Program(run, roles, state.keys(), shapes, watched)
 
     def _flatten_call(self, call: Call, is_state: Sequence[bool]) -> Callable[..., Any]:
@@ -403,13 +414,20 @@ class ReplicatedStep:
         mutable = [
             s and trees.has_modules(v) for s, v in zip(is_state, values, strict=True)
         ]
+        is_synchronized = self._sync_batch_norm and not may_drift(values)
 
         def call_step(*arrays: Any) -> Any:
             values = trees.merge_modules(skeleton.fill(arrays), TAG, inner=True)
             values = [v.value if isinstance(v, trees.Static) else v for v in values]
             names = [str(argument) for argument in arguments[num_positional:]]
             kwargs = dict(zip(names, values[num_positional:], strict=True))
-            result = self._signature.function(*values[:num_positional], **kwargs)
+            function = self._signature.function
+            args = values[:num_positional]
+            if is_synchronized:
+                axis = self.layout.axis
+                result = batch_norm.call_synchronized(function, args, kwargs, axis)
+            else:
+                result = function(*args, **kwargs)
             mutated = [v for v, flag in zip(values, mutable, strict=True) if flag]
             outputs = trees.split_modules((mutated, result), TAG)
             if not self._signature.static_numbers:
@@ -424,6 +442,7 @@ class ReplicatedStep:
         state: dict[int, trees.ArrayLeaf],
         donate: Sequence[int],
         form: Form,
+        is_padded: bool,
     ) -> Any:
         """Returns `_Program.run` for the step of all replicas."""
         _, axis, mesh = self.layout
@@ -440,7 +459,8 @@ class ReplicatedStep:
             boxed = trees.box_stacked(outputs) if form == Form.REPLICAS else outputs
             is_boxed = tuple(trees.find_boxed(boxed))
             results, skeleton = trees.partition(outputs)
-            structure = _Structure(skeleton, is_boxed, trees.has_modules(outputs))
+            has_modules = trees.has_modules(outputs)
+            structure = _Structure(skeleton, is_boxed, has_modules, is_padded)
             return results, trees.Static(structure), status
 
         # Profiles and reports of recompilation then name the user's function.

@@ -156,9 +156,11 @@ def test_no_result_is_silently_wrong_and_the_remedy_works(order, use, length, ca
 
 
 @pytest.mark.slow
-def test_a_table_before_the_optimizer_works_with_a_warning(caplog):
-    assert matches_plain_step("w table s batch", USES["class weights"], 6)
-    assert caplog.text.count("each receives all of table") == 1
+def test_a_table_before_the_optimizer_must_be_declared():
+    case = "w table s batch", USES["class weights"], 6
+    with pytest.raises(ValueError, match="each receives all of table"):
+        matches_plain_step(*case)
+    assert matches_plain_step(*case, shared_args=[1])
 
 
 def test_a_batch_may_be_indexed_by_computed_positions(caplog):
@@ -189,11 +191,13 @@ def test_a_batch_may_be_indexed_by_computed_positions(caplog):
     assert not caplog.text
 
 
-@pytest.mark.parametrize("state_args", [None, ["w"]])
-def test_a_batch_with_the_shapes_of_the_model_is_reported(state_args, caplog):
+def test_a_batch_with_the_shapes_of_the_model_needs_the_state_declared():
     w = jnp.ones((BATCH, 3)), jnp.ones(BATCH)
-    step = replicate(lambda w, opt_state, batch: batch[1], state_args=state_args)
-    y = jax.eval_shape(step, *step.replicate((w, OUTER.init(w))), w)
-    is_divided = y.stacked.size == BATCH
-    assert is_divided == bool(state_args)
-    assert is_divided != ("each receives all of batch" in caplog.text)
+
+    def trace(**options):
+        step = replicate(lambda w, opt_state, batch: batch[1], **options)
+        return jax.eval_shape(step, *step.replicate((w, OUTER.init(w))), w)
+
+    with pytest.raises(ValueError, match="each receives all of batch"):
+        trace()
+    assert trace(state_args=["w"]).stacked.size == BATCH
