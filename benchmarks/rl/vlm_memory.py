@@ -127,12 +127,21 @@ def build_policy(sizes: VLMSizes, rank: int, options: Options) -> Policy:
 
     act = build_act(partial(policy.prefill, spec), partial(policy.decode, spec))
     score = partial(policy.score, spec)
-    return Policy(init, act, score, None, None, micro_batch_size=sizes.micro_batch_size)
+    return Policy(
+        init,
+        act,
+        score,
+        None,
+        None,
+        micro_batch_size=sizes.micro_batch_size,
+        find_bucket=partial(policy.find_bucket, spec),
+    )
 
 
 def update_once(run: RLRun, vlm: Policy, state: Any, batch: Batch) -> Any:
     """Runs an update of one pass as a single program."""
     options = {"score": vlm.score, "run": run, "size": vlm.micro_batch_size}
+    options["find_bucket"] = vlm.find_bucket
     constants = training_update.precompute_batch(state, batch, **options)
     tx = run.optimizer.build(run.steps)
     minibatch = Minibatch(constants, batch)

@@ -92,6 +92,9 @@ class ScoresWithBonus(NamedTuple):
 
 Scores = ActionScores | ScoresWithBonus
 
+FindBucket = Callable[..., tuple[Sequence[int], Any]]
+"""The signature of `Policy.find_bucket`."""
+
 
 class Policy(NamedTuple):
     """A policy over action tokens, as a bundle of pure functions."""
@@ -140,6 +143,12 @@ class Policy(NamedTuple):
     max_screens: int | None = None
     """Number of recent steps whose screenshots it sees; of the older ones it
     sees the actions, and ignores any screenshots. None: all `history_length`."""
+    find_bucket: FindBucket | None = None
+    """`find_bucket(images, instruction, tokens, mask) -> (lengths, index)`; jittable.
+    `lengths` is static. With `length=lengths[index]`, `score` skips most padding."""
+    encode_version: Callable[[Any, np.ndarray], np.ndarray] | None = None
+    """Like `encode`, for an encoder that is trained: its results hold for one version
+    of the weights, and have no gradient. Only rollouts use it."""
 
 
 def build_act(

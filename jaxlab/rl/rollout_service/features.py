@@ -1,13 +1,16 @@
-"""Results of a policy's frozen vision encoder, computed once per distinct screenshot.
+"""Results of a policy's vision encoder, computed once per distinct screenshot.
 
 The worker that first sees a screenshot writes its features to the run folder, where the
-other workers and the trainer find them. A missing file is only computed again.
+other workers and the trainer find them. A missing file is only computed again. The
+features of an encoder that is trained hold for one version of the weights.
 """
 
 import contextlib
 import hashlib
 import io
 import threading
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -45,11 +48,8 @@ def cache_features(policy: Policy, folder: Path | None = None) -> Policy:
             if len(memory) > MAX_SCREENS:
                 del memory[next(iter(memory))]
             return memory[name]
-        with contextlib.suppress(OSError, ValueError, EOFError):
-            return np.load(folder / f"{name}.npy", allow_pickle=False)
-        features = encode(params, image[None])[0]
-        _write_features(folder / f"{name}.npy", features)
-        return features
+        path = folder / f"{name}.npy"
+        return _read_or_encode(path, partial(encode, params), image, MAX_SCREENS)
 
     def cached(params: Any, images: np.ndarray) -> np.ndarray:
         with lock:
@@ -58,7 +58,38 @@ def cache_features(policy: Policy, folder: Path | None = None) -> Policy:
     return policy._replace(encode=cached)
 
 
-def _write_features(path: Path, features: np.ndarray) -> None:
+def encode_for_version(
+    run: RLRun, policy: Policy, params: Any, sha256: str, image: np.ndarray
+) -> np.ndarray:
+    """Returns a cached result of `Policy.encode_version`; `sha256` is that of `params`.
+
+    The cache has room for twice the screenshots that all current prompts show.
+    """
+    assert policy.encode_version is not None
+    name = hashlib.sha256(sha256.encode() + image.tobytes()).hexdigest()
+    path = Path(run.out) / "features" / f"{name}.npy"
+    shown = (
+        run.envs.hosts * run.envs.slots * (policy.max_screens or policy.history_length)
+    )
+    return _read_or_encode(
+        path, partial(policy.encode_version, params), image, 2 * shown
+    )
+
+
+def _read_or_encode(
+    path: Path,
+    encode: Callable[[np.ndarray], np.ndarray],
+    image: np.ndarray,
+    capacity: int,
+) -> np.ndarray:
+    with contextlib.suppress(OSError, ValueError, EOFError):
+        return np.load(path, allow_pickle=False)
+    features = encode(image[None])[0]
+    _write_features(path, features, capacity)
+    return features
+
+
+def _write_features(path: Path, features: np.ndarray, capacity: int) -> None:
     """Adds a file to the cache, and deletes the oldest ones beyond its capacity."""
     buffer = io.BytesIO()
     np.save(buffer, features)
@@ -66,7 +97,7 @@ def _write_features(path: Path, features: np.ndarray) -> None:
     write_bytes(path, buffer.getvalue())
     with contextlib.suppress(FileNotFoundError):  # another process is deleting too
         paths = sorted(path.parent.glob("*.npy"), key=lambda p: p.stat().st_mtime_ns)
-        for old in paths[:-MAX_SCREENS]:
+        for old in paths[:-capacity]:
             old.unlink()
 
 

@@ -31,7 +31,7 @@ from jaxlab.rl.policies.api import (
     build_image_input,
     stack_image_inputs,
 )
-from jaxlab.rl.rollout_service.features import cache_features
+from jaxlab.rl.rollout_service.features import cache_features, encode_for_version
 from jaxlab.rl.rollout_service.router import NO_WEIGHTS
 from jaxlab.rl.rollout_service.weight_store import load_weights
 
@@ -120,6 +120,7 @@ class PolicyServer:
     def __init__(self, spec: WorkerSpec) -> None:
         use_compilation_cache()
         run = spec.run
+        self.run = run
         self.index = spec.index
         self.buckets = run.rollout.buckets
         self.space = spec.space
@@ -162,18 +163,22 @@ class PolicyServer:
 
     def _build_input(self, params: optax.Params, request: dict[str, Any]) -> ImageInput:
         """Returns a request's screenshots, or their features if the policy has any."""
-        encode = self.policy.encode
+        policy = self.policy
 
         def read(screenshot: messages.Screenshot) -> np.ndarray:
             image = np.asarray(screenshot)  # decompresses it
-            return image if encode is None else encode(params, image[None])[0]
+            if policy.encode is not None:
+                return policy.encode(params, image[None])[0]
+            if policy.encode_version is None or self._sha256 is None:
+                return image
+            return encode_for_version(self.run, policy, params, self._sha256, image)
 
         image = read(request["image"])
         history = [
             (None if screenshot is None else read(screenshot), tokens)
             for screenshot, tokens in request.get("before", ())
         ]
-        return build_image_input(self.policy, image, history)
+        return build_image_input(policy, image, history)
 
     def _prefill_once(
         self, params: optax.Params, image: ImageInput, instruction: np.ndarray
@@ -204,11 +209,11 @@ class PolicyServer:
         except FileNotFoundError:
             time.sleep(0.1)  # the coordinator may request it again
             return
+        self._sha256 = request["sha256"]
         if self.params is None:
             self.warm_up(params)
         self.params = params
         self.version = request["version"]
-        self._sha256 = request["sha256"]
 
     def load_params(self, path: str, sha256: str) -> optax.Params:
         """Reads published weights without allocating on the trainer's device."""
@@ -227,7 +232,10 @@ class PolicyServer:
     def __call__(
         self, params: optax.Params, batch: Sequence[dict[str, Any]], version: int
     ) -> list[dict[str, Any]]:
-        """Returns one response per request; the batch must fit the largest bucket."""
+        """Returns one response per request; the batch must fit the largest bucket.
+
+        After `load`, `params` must be the loaded weights.
+        """
         size = next(size for size in self.buckets if size >= len(batch))
         padded = [*batch, *[batch[-1]] * (size - len(batch))]
         # Monitoring rollouts have negative ids, and `fold_in` takes unsigned ones.

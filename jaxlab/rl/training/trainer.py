@@ -66,8 +66,8 @@ _LEASE_POLL_S = 0.02
 """The trainer polls for groups, since the store does not notify it."""
 _STOP_TIMEOUT_S = 30.0
 """A finished trainer keeps its channel open for this long, or until "stop" arrives."""
-_SPARE_VERSIONS = 4
-"""Weight files kept beyond one for each worker, since workers load them with a delay.
+_KEPT_VERSIONS = 2
+"""Workers are sent the latest version, and may still be loading the one before it.
 A worker that finds its file pruned is sent a newer version."""
 
 
@@ -563,8 +563,7 @@ class Trainer:
         sha256 = self.publisher.save(path, self.state.params)
         if jax.process_index() == 0:
             self.store.publish(self.version, self.step, path, sha256, lease)
-            keep = _SPARE_VERSIONS + self.run.rollout.workers
-            prune_weights(Path(self.run.out) / "weights", keep)
+            prune_weights(Path(self.run.out) / "weights", _KEPT_VERSIONS)
 
     def _save(self, checkpoints: "Checkpoints") -> None:
         """Saves all but the frozen weights, then marks the groups behind it as used."""

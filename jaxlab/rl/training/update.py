@@ -36,7 +36,7 @@ from jaxlab.rl.data_manager.trajectory import (
     gather_history,
     padded_size,
 )
-from jaxlab.rl.policies.api import Learner, Policy, Scores
+from jaxlab.rl.policies.api import FindBucket, Learner, Policy, Scores
 from jaxlab.rl.rollout_service.weight_store import gather_to_host
 from jaxlab.rl.training import batching
 from jaxlab.rl.training.minibatches import (
@@ -104,6 +104,7 @@ def build_learner(run: RLRun, policy: Policy) -> Learner:
     is_tuned = block > 1 and kernels.on_cpu()
     xla = cpu_compiler_options(compute_dtype(run.policy)) if is_tuned else None
     options = {"score": score, "run": run, "size": size}
+    options["find_bucket"] = policy.find_bucket
     precompute = jax.jit(partial(precompute_batch, **options), compiler_options=xla)
     take_step = partial(dart_step, tx=tx, **options)
     take_step = jax.jit(take_step, donate_argnums=0, compiler_options=xla)
@@ -173,7 +174,9 @@ def _init_train_state(
 
 def _bind_frozen(score: ScoreFn, train: TrainState) -> ScoreFn:
     """Returns `score` as a function of the trainable parameters only."""
-    return lambda params, *steps: score(merge_params(params, train.frozen), *steps)
+    return lambda params, *steps, **options: score(
+        merge_params(params, train.frozen), *steps, **options
+    )
 
 
 def padded_batch_size(steps: int) -> int:
@@ -193,10 +196,11 @@ def precompute_batch(
     score: ScoreFn,
     run: RLRun,
     size: int | None = None,
+    find_bucket: FindBucket | None = None,
 ) -> BatchConstants:
     """Computes the values that stay constant while a batch of groups is trained on.
 
-    `size` is the micro-batch size; see `_microbatched`.
+    `size` is the micro-batch size; see `_microbatched`. `find_bucket` is the policy's.
     """
     batch = jax.tree.map(jnp.asarray, batch)
     valid = jnp.any(batch.mask, axis=1)
@@ -204,7 +208,8 @@ def precompute_batch(
 
     def logp(theta: optax.Params) -> jax.Array:
         def on_microbatch(subset: Batch) -> tuple[None, jax.Array]:
-            return None, _score(score, theta, subset, batch).logp
+            forward = partial(_score, params=theta, subset=subset, batch=batch)
+            return None, _in_bucket(forward, score, find_bucket, subset, batch).logp
 
         _, stacked = _microbatched(on_microbatch, batch, valid, size)
         return stacked.reshape(-1, stacked.shape[-1])[: len(valid)]
@@ -233,6 +238,7 @@ def dart_step(
     tx: optax.GradientTransformation,
     run: RLRun,
     size: int | None = None,
+    find_bucket: FindBucket | None = None,
 ) -> tuple[LearnerState, Tally, dict[str, jax.Array]]:
     """Takes one optimizer step; returns the state, the tally and the step's metrics.
 
@@ -240,7 +246,12 @@ def dart_step(
     """
     train = state.train
     gradient, tally = dart_gradient(
-        train.params, minibatch, score=_bind_frozen(score, train), run=run, size=size
+        train.params,
+        minibatch,
+        score=_bind_frozen(score, train),
+        run=run,
+        size=size,
+        find_bucket=find_bucket,
     )
     total, steps = tally.means["loss"]
     train, metrics = step.apply_gradient(
@@ -256,16 +267,20 @@ def dart_gradient(
     score: ScoreFn,
     run: RLRun,
     size: int | None = None,
+    find_bucket: FindBucket | None = None,
 ) -> tuple[optax.Updates, Tally]:
     """Returns the gradient of the objective, averaged over the trained steps."""
     minibatch = jax.tree.map(jnp.asarray, minibatch)
 
     def on_microbatch(subset: Minibatch) -> tuple[chex.ArrayTree, dict[str, jax.Array]]:
-        def loss(theta: optax.Params) -> tuple[jax.Array, Tally]:
+        def loss(theta: optax.Params, score: ScoreFn) -> tuple[jax.Array, Tally]:
             scores = _score(score, theta, subset.batch, minibatch.batch)
             return _evaluate_objective(scores, subset, run)
 
-        gradient, tally = jax.grad(loss, has_aux=True)(params)
+        backward = partial(jax.grad(loss, has_aux=True), params)
+        gradient, tally = _in_bucket(
+            backward, score, find_bucket, subset.batch, minibatch.batch
+        )
         # Micro-batches differ in their numbers of trained steps. Weighting each mean by
         # that number makes the result independent of how the batch is split.
         _, steps = tally.means["loss"]
@@ -378,6 +393,7 @@ def cloning_step(
     score: ScoreFn,
     tx: optax.GradientTransformation,
     size: int | None = None,
+    find_bucket: FindBucket | None = None,
     entropy_coef: float = 0.0,
 ) -> tuple[TrainState, dict[str, jax.Array]]:
     """Runs one optimizer step of behavior cloning; returns the state and metrics.
@@ -391,14 +407,17 @@ def cloning_step(
     valid = jnp.asarray(batch.mask).any(1)
 
     def on_microbatch(subset: Batch) -> tuple[chex.ArrayTree, None]:
-        def loss(theta: optax.Params) -> tuple[jax.Array, dict[str, jax.Array]]:
+        def loss(
+            theta: optax.Params, score: ScoreFn
+        ) -> tuple[jax.Array, dict[str, jax.Array]]:
             scores = _score(_bind_frozen(score, train), theta, subset, subset)
             nll = -jnp.sum(jnp.where(subset.mask, scores.logp, 0))
             entropy = jnp.where(subset.mask, scores.entropy, 0).sum()
             reported = jax.lax.stop_gradient({"loss": nll, "entropy": entropy})
             return nll - entropy_coef * entropy if entropy_coef else nll, reported
 
-        gradient, sums = jax.grad(loss, has_aux=True)(train.params)
+        backward = partial(jax.grad(loss, has_aux=True), train.params)
+        gradient, sums = _in_bucket(backward, score, find_bucket, subset, subset)
         return (constrain_state(gradient), sums), None
 
     (gradient, sums), _ = _microbatched(on_microbatch, batch, valid, size)
@@ -449,6 +468,7 @@ def cloning_updates(
     options = {
         "tx": tx,
         "size": policy.micro_batch_size,
+        "find_bucket": policy.find_bucket,
         "entropy_coef": config.entropy,
     }
     update = partial(cloning_step, score=policy.score, **options)
@@ -510,6 +530,27 @@ def _microbatched(
     last = jnp.max(jnp.where(valid, 1 + jnp.arange(len(valid)), 0))
     needed = (last + size - 1) // size
     return jax.lax.fori_loop(0, needed, accumulate, (totals, stacked))
+
+
+def _in_bucket[T](
+    function: Callable[[ScoreFn], T],
+    score: ScoreFn,
+    find_bucket: FindBucket | None,
+    subset: Batch,
+    batch: Batch,
+) -> T:
+    """Calls `function` with the `score` of the shortest bucket that holds `subset`.
+
+    `function` takes any gradient itself: that of a switch would store the activations
+    of all buckets.
+    """
+    if find_bucket is None:
+        return function(score)
+    steps = gather_history(subset, batch)
+    inputs = steps.images, steps.instruction, steps.tokens, steps.mask
+    lengths, index = find_bucket(*inputs)
+    branches = [partial(function, partial(score, length=n)) for n in lengths]
+    return jax.lax.switch(index, branches)
 
 
 def _score(score: ScoreFn, params: optax.Params, subset: Batch, batch: Batch) -> Scores:

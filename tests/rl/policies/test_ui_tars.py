@@ -5,6 +5,7 @@ import functools
 import itertools
 import json
 import sys
+from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
 
@@ -37,13 +38,15 @@ from jaxlab.rl.envs.base import GestureEnv, ImageGesture
 from jaxlab.rl.envs.desktop.display import to_xdotool_args
 from jaxlab.rl.envs.desktop.pyautogui_code import to_commands
 from jaxlab.rl.envs.pix.env import PixEnv
-from jaxlab.rl.policies.api import SampledActions
+from jaxlab.rl.policies.api import SampledActions, build_image_input, stack_image_inputs
 from jaxlab.rl.policies.vlm.own_prompt import load_prompt
 from jaxlab.rl.policies.vlm.policy import build_prompts
+from jaxlab.rl.rollout_service.weight_store import save_weights
 from jaxlab.rl.rollout_service.worker import PolicyServer, WorkerSpec
 from jaxlab.system import logs
 from tests.models.support.vlm import ARCHITECTURES, random_images, requires_transformers
 from tests.rl.support.coordinator import FakeCoordinator, rollout_request
+from tests.rl.support.policies import random_params
 from tests.support.waiting import PATIENCE_S
 
 INSTRUCTION = "Écris “你好” {language}\n  in A1. " + "Then save it. " * 20 + "Thanks."
@@ -320,3 +323,60 @@ def test_prompt_comes_from_the_makers_package():
     template = pytest.importorskip("ui_tars.prompt").COMPUTER_USE_DOUBAO
     expected = template.format(language="English", instruction="{instruction}")
     assert load_prompt("ui-tars") == expected
+
+
+@pytest.mark.slow
+def test_workers_encode_a_screenshot_once_for_each_version(run, tmp_path):
+    run = dataclasses.replace(run, out=str(tmp_path / "run"))
+    env = prepare_env(RecordingEnv(), run.envs)
+    spec = WorkerSpec("worker", 0, None, run, env.observation_space)
+    plain, *workers = (PolicyServer(spec) for _ in range(3))
+    encode = mock.Mock(wraps=plain.policy.encode_version)
+    for worker in workers:
+        worker.policy = worker.policy._replace(encode_version=encode)
+        worker.warm_up = lambda params: None
+    workers[1]._act = workers[0]._act
+    instruction = env.reset(seed=0)[0]["instruction"]
+    params = random_params(plain.policy)
+    for version in range(2):
+        params = jax.tree.map(lambda x: 0.9 * x, params)
+        path = f"{version}.safetensors"
+        sha256 = save_weights(tmp_path / path, params)
+        for worker in workers:
+            worker.load({"version": version, "path": path, "sha256": sha256}, tmp_path)
+        before = []
+        for t, screen in enumerate(SCREENS[:3]):
+            request = {"rollout": 0, "t": t, "image": screen, "before": before}
+            request["instruction"] = instruction
+            worker = workers[t % 2]
+            (found,) = worker(worker.params, [request], version)
+            (expected,) = plain(params, [request], version)
+            np.testing.assert_array_equal(found["tokens"], expected["tokens"])
+            np.testing.assert_allclose(found["logp"], expected["logp"], atol=1e-4)
+            before = [*before, (screen, found["tokens"])]
+        assert encode.call_count == 3 * (version + 1)
+
+
+@pytest.mark.slow
+def test_every_stop_token_of_the_model_ends_a_response(run):
+    stops = [*range(128, 257)]
+    path = Path(run.policy.model) / "generation_config.json"
+    path.write_text(json.dumps({"eos_token_id": stops}))
+    env = prepare_env(RecordingEnv(), run.envs)
+    policy = run.policy.build(env.observation_space)
+    observation = env.reset(seed=0)[0]
+    images = stack_image_inputs([build_image_input(policy, observation["image"], [])])
+    instruction = observation["instruction"][None]
+    keys = jax.random.split(jax.random.key(0), 1)
+    sampled = jax.jit(policy.act)(random_params(policy), images, instruction, keys, 1.0)
+    *text, stop = (token for token in sampled.tokens[0].tolist() if token >= 0)
+    assert stop in stops[:-1]
+    assert not set(text) & set(stops)
+
+    def build_next_prompt(stop):
+        answers = images.answers.copy()
+        answers[0, -1, :2] = 65, stop
+        history = images._replace(answers=answers)
+        return build_prompts(policy.score.args[0], history, instruction).tokens_bt
+
+    np.testing.assert_array_equal(build_next_prompt(stop), build_next_prompt(256))

@@ -4,7 +4,8 @@ The prompt is the instruction, then the recent screenshots with the responses to
 `act` decodes with a KV cache; `score` teacher-forces a response after the same prompt,
 and `score_shared` several. All take screenshots, or their features from `encode`.
 Prompts differ in length, so all padding is moved behind the response, where causal
-attention hides it. The format `element-name` needs no decoding; see `score_actions`.
+attention hides it and most of it is skipped. The format `element-name` needs no
+decoding; see `score_actions`.
 
 Shape suffixes: b batch, s screenshots, l instruction length, p template tokens, t
 sequence, r responses to a prompt, a response tokens, n patches, c patch features, i
@@ -33,6 +34,7 @@ from jaxlab.data.tokenizer import Tokenizer, byte_tokenizer, load_tokenizer
 from jaxlab.errors import ConfigError
 from jaxlab.models import gpt, kernels, kv_cache
 from jaxlab.models.gpt_config import GPT
+from jaxlab.models.hf.config import load_eos_ids
 from jaxlab.models.vlm import hf_checkpoint, vision_encoder
 from jaxlab.models.vlm import model as vlm_model
 from jaxlab.models.vlm.bicubic import resize_bicubic
@@ -50,6 +52,7 @@ from jaxlab.rl.policies import api, choice
 from jaxlab.rl.policies.action_formats.parsing import ACTION_FORMATS
 from jaxlab.rl.policies.action_formats.types import Size
 from jaxlab.rl.policies.vlm import (
+    buckets,
     constraint,
     element_format,
     image_adapter,
@@ -95,6 +98,18 @@ class VLMSpec(NamedTuple):
     """Whether the inputs equal those of transformers' processor, as with
     `policy.prompt`. Other runs keep what they were trained on: pixels that are rounded
     differently, and no end-of-turn token after a truncated response."""
+    other_stops: tuple[int, ...] = ()
+    """The tokens beside `eos` that end a response, from generation_config.json."""
+
+    @property
+    def stops(self) -> tuple[int, ...]:
+        """All tokens that end a response."""
+        return self.eos, *self.other_stops
+
+    @property
+    def image_tokens(self) -> int:
+        """The number of tokens that a screenshot takes."""
+        return math.prod(self.grid) // self.preprocessing.merge**2
 
     @property
     def grid(self) -> Grid:
@@ -130,7 +145,7 @@ def build(config: VLMSizes, space: Any) -> api.Policy:
         spec = spec._replace(prompt_length=space["instruction"].prompt_length)
 
     def action(tokens: np.ndarray) -> Gesture:
-        ids = [int(token) for token in tokens if token >= 0 and token != spec.eos]
+        ids = [int(token) for token in tokens if token not in (-1, *spec.stops)]
         gesture = codec.parse(tokenizer.decode(ids))
         if isinstance(gesture, Invalid) and len(ids) == config.max_new_tokens:
             reason = f"it was truncated at policy.max_new_tokens {len(ids)}"
@@ -158,6 +173,8 @@ def build(config: VLMSizes, space: Any) -> api.Policy:
         )
 
     calibrate = partial(image_adapter.calibrate_adapter, config.image_adapter)
+    # A small model encodes a screenshot faster than it reads the result from a file.
+    is_worth_reuse = config.model is not None and config.history_length > 1
     policy = api.Policy(
         partial(_init_params, config, spec),
         api.build_act(partial(prefill, spec), partial(decode, spec)),
@@ -172,6 +189,7 @@ def build(config: VLMSizes, space: Any) -> api.Policy:
         encode=_build_encoder(spec) if config.cache_features else None,
         calibrate=calibrate if config.image_adapter else None,
         export=None if config.model is None else export,
+        encode_version=_build_encoder(spec) if is_worth_reuse else None,
     )
     if by_name:
         return policy._replace(
@@ -184,7 +202,7 @@ def build(config: VLMSizes, space: Any) -> api.Policy:
             ),
         )
     if config.responses_per_prompt == 1:
-        return policy
+        return policy._replace(find_bucket=partial(find_bucket, spec))
     return policy._replace(
         responses_per_prompt=config.responses_per_prompt,
         score_shared=partial(score_shared, spec),
@@ -400,6 +418,7 @@ def _configure_pretrained(config: VLMSizes, folder: str, screen: Size) -> _Setup
     eos = tokenizer.eos
     vocab = tokenizer.vocab_size
     spec = VLMSpec(model, prep, size, prompt, -1, eos, vocab, config.max_new_tokens)
+    spec = spec._replace(other_stops=tuple(sorted(set(load_eos_ids(folder)) - {eos})))
     if config.action_format == prompts.LABEL_FORMAT:
         spec = spec._replace(labels=label_bonus.find_syntax(tokenizer))
     return spec, codec, tokenizer
@@ -439,6 +458,8 @@ def build_prompts(
     if spec.max_screens is not None:
         screens_bshwc = screens_bshwc[:, -spec.max_screens :]
     batch, screens = screens_bshwc.shape[:2]
+    for stop in spec.other_stops:  # a chat template ends every turn alike
+        history_bsa = jnp.where(history_bsa == stop, spec.eos, history_bsa)
     if spec.exact:
         history_bsa = _end_turns(history_bsa, spec.eos)
     num_older = history_bsa.shape[1] - (screens - 1)
@@ -447,8 +468,7 @@ def build_prompts(
     grid = spec.grid
     current_b1 = jnp.ones((batch, 1), bool)
     present_bs = jnp.concatenate([(history_bsa >= 0).any(2), current_b1], 1)
-    num_tokens = math.prod(grid) // spec.preprocessing.merge**2
-    placeholders = np.full(num_tokens, spec.model.image_token)
+    placeholders = np.full(spec.image_tokens, spec.model.image_token)
     image_p = np.concatenate([prompt.image_prefix, placeholders, prompt.image_suffix])
     segments = []
     masks = []
@@ -551,14 +571,46 @@ def score(
     tokens: Int[Array, "b a"],
     mask: Bool[Array, "b a"],
     temperature: ArrayLike | None = None,
+    length: int | None = None,
 ) -> api.Scores:
-    """Implements `Policy.score` with one teacher-forced forward pass."""
+    """Implements `Policy.score` with one teacher-forced forward pass.
+
+    It computes the first `length` tokens, which must hold each prompt and its response.
+    """
     response_ba = jnp.where(mask, tokens, -1)
+    if length is not None:
+        images = _keep_last_screens(images, length // spec.image_tokens)
     prompt_batch = build_prompts(spec, images, instruction, response_ba)
     first_b = prompt_batch.length_b - jnp.sum(mask, 1) - 1
     position_ba = first_b[:, None] + jnp.arange(mask.shape[1])[None]
-    logits_bav = _compute_logits_at(spec, params, prompt_batch, position_ba)
+    logits_bav = _compute_logits_at(spec, params, prompt_batch, position_ba, length)
     return _score_tokens(spec, instruction, logits_bav, response_ba, temperature)
+
+
+def find_bucket(
+    spec: VLMSpec,
+    images: Images,
+    instruction: Array,
+    tokens: Int[Array, "b a"],
+    mask: Bool[Array, "b a"],
+) -> tuple[list[int], Array]:
+    """Implements `Policy.find_bucket`; steps without a response are padding."""
+    prompt_batch = build_prompts(spec, images, instruction, jnp.where(mask, tokens, -1))
+    lengths = buckets.list_lengths(prompt_batch.tokens_bt.shape[1])
+    needed = jnp.where(mask.any(1), prompt_batch.length_b, 0).max()
+    return lengths, jnp.sum(jnp.array(lengths) < needed)
+
+
+def _keep_last_screens(images: Images, count: int) -> Images:
+    """Cuts the padding off a history whose episodes have at most `count` steps."""
+    if not isinstance(images, api.ObservationHistory):
+        return images
+    screens, answers = images
+    if count >= screens.shape[1]:
+        return images
+    count = max(count, 1)
+    first_answer = answers.shape[1] - (count - 1)
+    return api.ObservationHistory(screens[:, -count:], answers[:, first_answer:])
 
 
 def score_shared(
@@ -573,7 +625,7 @@ def score_shared(
     """Implements `Policy.score_shared`: responses attend to their prompt's KV cache."""
     response_bra = jnp.where(mask, tokens, -1)
     batch, responses, length = response_bra.shape
-    state = prefill(spec, params, images, instruction)
+    state = prefill(spec, params, images, instruction, differentiable=True)
     logits_brav = jnp.repeat(state.logits_bv[:, None, None], responses, 1)
     if length > 1:
         state = jax.tree.map(lambda x: jnp.repeat(x, responses, 0), state)
@@ -620,12 +672,13 @@ def _compute_logits_at(
     params: Mapping[str, Any],
     prompt_batch: PromptBatch,
     position_ba: Int[Array, "b a"],
+    length: int | None = None,
 ) -> Float[Array, "b a v"]:
-    """Runs a forward pass without a cache, and returns the logits at some positions."""
+    """Runs `length` tokens without a cache; returns the logits at some positions."""
     inputs = _embed_prompts(spec, params, prompt_batch)
-    x_btd = _run_text_model(
-        spec, params, prompt_batch.tokens_bt, features=True, **inputs
-    )
+    inputs = {name: x[..., :length, :] for name, x in inputs.items()}
+    tokens_bt = prompt_batch.tokens_bt[:, :length]
+    x_btd = _run_text_model(spec, params, tokens_bt, features=True, **inputs)
     position_ba = jnp.minimum(position_ba, x_btd.shape[1] - 1)
     x_bad = jnp.take_along_axis(x_btd, position_ba[..., None], 1)
     return _project(spec, params, x_bad)
@@ -688,9 +741,16 @@ class PrefillState(NamedTuple):
 
 
 def prefill(
-    spec: VLMSpec, params: Mapping[str, Any], images: Images, instruction: Array
+    spec: VLMSpec,
+    params: Mapping[str, Any],
+    images: Images,
+    instruction: Array,
+    differentiable: bool = False,
 ) -> PrefillState:
-    """Implements `Policy.prefill`, in chunks of at most `PREFILL_CHUNK` tokens."""
+    """Implements `Policy.prefill`, in chunks of at most `PREFILL_CHUNK` tokens.
+
+    It stops after the longest prompt, unless it must be `differentiable`.
+    """
     prompt_batch = build_prompts(spec, images, instruction)
     text = spec.model.text
     (batch, length) = prompt_batch.tokens_bt.shape
@@ -716,8 +776,9 @@ def prefill(
 
     cache = kv_cache.empty_sampling_cache(text, batch, chunks * size + spec.max_tokens)
     carry = jnp.zeros((batch, 1, text.width), text.dtype), cache
+    needed = chunks if differentiable else last_b1.max() // size + 1
     x_b1d, cache = (
-        jax.lax.fori_loop(0, chunks, step, carry) if chunks > 1 else step(0, carry)
+        jax.lax.fori_loop(0, needed, step, carry) if chunks > 1 else step(0, carry)
     )
     rope_b1 = last_b1
     if "places_bte" in inputs:  # for text tokens, all M-RoPE coordinates are equal
@@ -751,7 +812,7 @@ def decode(
             buffer.at[:, i].set(jnp.where(ended_b, buffer[:, i], new))
             for buffer, new in zip(sampled, outputs, strict=True)
         )
-        return next_b, ended_b | (next_b == spec.eos), sampled
+        return next_b, ended_b | jnp.isin(next_b, np.array(spec.stops)), sampled
 
     def step(carry: tuple[Any, ...]) -> tuple[Any, ...]:
         i, cache, token_b, ended_b, sampled = carry
