@@ -52,6 +52,7 @@ nav:
           - Custom models: own_model.md
           - A model from another library: tunix.md
           - GPUs: gpus.md
+          - What has run where: tested.md
           - Sharding: sharding.md
           - Clusters and buckets: clusters.md
           - Checkpoints: checkpoints.md

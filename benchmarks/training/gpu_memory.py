@@ -1,10 +1,11 @@
-"""Fits three runs to their GPUs, as `jaxlab train --dry-run --target` does.
+"""Fits some runs to their GPUs, as `jaxlab train --dry-run --target` does.
 
 Nothing runs on a GPU: the figures are the compiler's. The base models are folders with
 only a config.json of the published sizes, so nothing is downloaded.
 """
 
 import json
+import sys
 import tempfile
 from pathlib import Path
 
@@ -21,12 +22,19 @@ SIZES = (
 MODELS = {
     "Llama-3-8B": (128_256, 32, 4096, 14_336, 32, 8, False),
     "SmolLM2-1.7B": (49_152, 24, 2048, 8192, 32, 32, True),
+    "Llama-3-70B": (128_256, 80, 8192, 28_672, 64, 8, False),
 }
-TARGETS = {
-    "Llama-3-8B": "cuda:rtx4090:1",
-    "SmolLM2-1.7B": "cuda:t4:1",
-    "noloco_7b": "cuda:h100:2x8",
-}
+LORA = "--lora.rank 16"
+QLORA = f"{LORA} --frozen-dtype nf4"
+RUNS = (
+    ("SmolLM2-1.7B", LORA, "cuda:t4:1"),
+    ("Llama-3-8B", QLORA, "cuda:t4:1"),
+    ("Llama-3-8B", LORA, "cuda:rtx4090:1"),
+    ("SmolLM2-1.7B", "", "cuda:h100:1"),
+    ("Llama-3-70B", QLORA, "cuda:h100:1"),
+    ("noloco_7b", "", "cuda:h100:2x8"),
+)
+"""The model or config, its flags, and the GPUs."""
 
 
 def make_arguments(name: str, folder: Path) -> list[str]:
@@ -36,26 +44,28 @@ def make_arguments(name: str, folder: Path) -> list[str]:
     fields = dict(zip(SIZES, MODELS[name], strict=True))
     (folder / "config.json").write_text(json.dumps({"model_type": "llama", **fields}))
     byte_tokenizer().save(folder / "tokenizer.json")
-    return ["finetune_hf", "--init.path", str(folder), "--lora.rank", "16"]
+    return ["finetune_hf", "--init.path", str(folder)]
 
 
 def main() -> None:
     """Prints the settings and memory of each run."""
     rows = []
-    for name, target in TARGETS.items():
+    for name, flags, target in RUNS:
         with tempfile.TemporaryDirectory() as folder:
-            run = config.parse(make_arguments(name, Path(folder)))
+            run = config.parse(make_arguments(name, Path(folder)) + flags.split())
             prediction = _dry_run.predict(run, target)
         fit = prediction.fit
         sizes = _dry_run.list_memory(prediction) | {"budget": fit.budget}
         row = {
             "run": name,
+            "flags": flags,
             "target": target,
             "settings": format_flags(fit.program.run),
             "attention": fit.footprint.attention,
             "gib": {purpose: round(x / 2**30, 2) for purpose, x in sizes.items()},
             "fits": prediction.fits,
         }
+        print(row, file=sys.stderr, flush=True)
         rows.append(row)
     print_report({"runs": rows})
 
