@@ -136,6 +136,11 @@ MULTIMODAL_TEXT_DEFAULTS: dict[str, dict[str, Any]] = {
     "Qwen3_5ForConditionalGeneration": {"architectures": ["Qwen3_5ForCausalLM"]},
     "Qwen3_5MoeForConditionalGeneration": {"architectures": ["Qwen3_5MoeForCausalLM"]},
     "Gemma4ForConditionalGeneration": {"architectures": ["Gemma4ForCausalLM"]},
+    "Gemma4UnifiedForConditionalGeneration": {
+        "architectures": ["Gemma4ForCausalLM"],
+        "hidden_size_per_layer_input": 0,
+        "sliding_window": 1024,
+    },
     # Its `model_type` specifies whether it is Mistral or Ministral 3.
     "Mistral3ForConditionalGeneration": {"architectures": [], "model_type": "mistral"},
     "Gemma3ForConditionalGeneration": {

@@ -62,6 +62,7 @@ _OTHER_PREFIXES = (
     "vision_model.",
     "connector.",
     "embed_vision.",
+    "vision_embedder.",
     "audio_tower.",
     "embed_audio.",
     "mtp.",  # predicts further tokens, for speculative decoding

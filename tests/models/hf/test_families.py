@@ -13,7 +13,12 @@ from safetensors.numpy import load_file
 from jaxlab.models import generate, gpt, hf
 from jaxlab.models.hf import base_files
 from jaxlab.models.hf.weight_map import get_tensor_mapping, text_tensor_name
-from tests.models.support.families import FAMILIES, choose_class, write_family
+from tests.models.support.families import (
+    FAMILIES,
+    choose_class,
+    draw_changes,
+    write_family,
+)
 from tests.models.support.gpt import tokens
 from tests.models.support.hf import torch_logits
 from tests.support.cases import campaign_except
@@ -51,9 +56,12 @@ def load(folder, **execution):
 def test_packed_logits_and_gradients_are_those_of_single_rows(
     reference, tmp_path, kind, scan
 ):
+    check_logits_and_gradients(*reference(kind), tmp_path, scan)
+
+
+def check_logits_and_gradients(model, folder, tmp_path, scan):
     import torch
 
-    model, folder = reference(kind)
     x = tokens(1, sum(ROWS))
     segments = np.repeat(np.arange(len(ROWS)), ROWS)[None]
     ours, params = load(folder, scan=scan, remat="block" if scan else "none")
@@ -91,9 +99,12 @@ def test_packed_logits_and_gradients_are_those_of_single_rows(
     "kind", campaign_except(FAMILIES, "qwen3_5", "gemma4", "gpt_oss", "mistral3")
 )
 def test_greedy_samples_of_uneven_prompts_match(reference, kind):
+    check_greedy_samples(*reference(kind))
+
+
+def check_greedy_samples(model, folder):
     import torch
 
-    model, folder = reference(kind)
     ours, params = load(folder, scan=True)
     prompts = [tokens(1, length)[0] for length in (1, 3, 19)]
     options = {"tokens": 12, "temperature": 0.0}
@@ -110,9 +121,12 @@ def test_greedy_samples_of_uneven_prompts_match(reference, kind):
 
 @pytest.mark.parametrize("kind", FAMILIES)
 def test_export_of_the_language_model_loads_in_transformers(reference, tmp_path, kind):
+    check_export(*reference(kind), tmp_path)
+
+
+def check_export(model, folder, tmp_path):
     import transformers
 
-    model, folder = reference(kind)
     ours, params = load(folder, scan=True)
     hf.save(tmp_path / "out", ours, params, context=128)
     again, report = transformers.AutoModelForCausalLM.from_pretrained(
@@ -128,6 +142,20 @@ def test_export_of_the_language_model_loads_in_transformers(reference, tmp_path,
         load(tmp_path / "out", scan=True)[1],
         params,
     )
+
+
+@pytest.mark.parametrize(
+    ("kind", "seed"),
+    campaign_except(
+        [(kind, seed) for kind in FAMILIES for seed in range(2)], ("gemma4_text", 0)
+    ),
+)
+def test_drawn_sizes_and_options_match(tmp_path, kind, seed):
+    folder = tmp_path / "base"
+    model = write_family(kind, folder, **draw_changes(kind, seed))
+    check_export(model, folder, tmp_path)
+    check_greedy_samples(model, folder)
+    check_logits_and_gradients(model, folder, tmp_path / "gradient", scan=seed % 2 == 0)
 
 
 @pytest.mark.parametrize("kind", [k for k, (_, vision) in FAMILIES.items() if vision])

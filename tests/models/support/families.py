@@ -1,5 +1,7 @@
 """Tiny models of the families with `blocks`, written by transformers."""
 
+import random
+
 TEXT = {
     "vocab_size": 32,
     "hidden_size": 16,
@@ -88,6 +90,15 @@ FAMILIES = {
         },
         None,
     ),
+    "gemma4_unified": (
+        GEMMA | {"attention_k_eq_v": True, "num_global_key_value_heads": 1},
+        {
+            "patch_size": 2,
+            "mm_embed_dim": 8,
+            "mm_posemb_size": 4,
+            "output_proj_dims": 8,
+        },
+    ),
     "gpt_oss": (
         WINDOWS
         | {
@@ -133,6 +144,55 @@ FAMILIES = {
 """By `model_type`: the language model's settings, and those of any vision encoder."""
 
 
+def draw_changes(kind, seed):
+    """Returns random sizes and options of a family, for `write_family`."""
+    rng = random.Random(f"{kind}/{seed}")
+    kv_heads = rng.choice([1, 2, 3])
+    heads = kv_heads * rng.choice([1, 2, 4])
+    layers = rng.choice([3, 4, 5])
+    changes = {  # torch's grouped matmul needs widths that are multiples of 4
+        "hidden_size": heads * rng.choice([4, 8]),
+        "intermediate_size": 4 * rng.randint(1, 10),
+        "num_hidden_layers": layers,
+        "num_attention_heads": heads,
+        "num_key_value_heads": kv_heads,
+        "rms_norm_eps": rng.choice([1e-6, 1e-2]),
+        "tie_word_embeddings": rng.random() < 0.5,
+    }
+    text = FAMILIES[kind][0]
+    if "layer_types" in text:
+        first, last = text["layer_types"][:2]
+        between = rng.choices([first, last], k=layers - 3)
+        changes["layer_types"] = [first, last, *between, last]
+    choices = {
+        "sliding_window": [2, 7, 33],
+        "linear_num_key_heads": [1, 2],
+        "linear_num_value_heads": [2, 6],
+        "linear_key_head_dim": [3, 8],
+        "linear_value_head_dim": [2, 5],
+        "num_experts": [3, 8],
+        "num_local_experts": [3, 8],
+        "num_experts_per_tok": [1, 3],
+        "top_k_experts": [1, 3],
+        "moe_intermediate_size": [4, 12],
+        "swiglu_limit": [0.5, 7.0],
+        "global_head_dim": [8, 24],
+        "final_logit_softcapping": [None, 2.0],
+        "num_kv_shared_layers": [0, 1],
+        "use_double_wide_mlp": [False, True],
+        "attention_k_eq_v": [False, True],
+        "enable_moe_block": [False, True],
+    }
+    changes |= {name: rng.choice(x) for name, x in choices.items() if name in text}
+    if kind.startswith("qwen"):
+        changes["linear_conv_kernel_dim"] = rng.choice([2, 4, 5])
+    if kind == "phi3":  # its factors of RoPE are for this size of a head
+        changes["hidden_size"] = heads * text["head_dim"]
+    elif kind != "mistral3":
+        changes["attention_bias"] = rng.random() < 0.5
+    return changes
+
+
 def write_family(kind, folder, **changes):
     """Saves a model in the form of the family's releases, and returns it."""
     import copy
@@ -149,6 +209,8 @@ def write_family(kind, folder, **changes):
         text["pad_token_id"] = text["vocab_size"] - 1  # it must have one
         text["vocab_size_per_layer_input"] = text["vocab_size"]
     settings = {"text_config": text, "vision_config": vision} if vision else text
+    if "tie_word_embeddings" in text:  # it is read from the outer config
+        settings["tie_word_embeddings"] = text["tie_word_embeddings"]
     config = transformers.AutoConfig.for_model(kind, **settings)
     model = choose_class(kind).from_config(config, attn_implementation="eager")
     with torch.no_grad():  # move norms, biases and multipliers off 1 and 0
