@@ -52,6 +52,8 @@ class Stakes(NamedTuple):
     """
     waited: float = 0.0
     """The seconds after which a restart has already ended a stall at this point."""
+    is_stopped: bool = False
+    """Whether a signal has stopped a rank, which is then known to do no work."""
 
 
 def compute_deadline(phase: str, longest: Longest, stakes: Stakes) -> float:
@@ -59,6 +61,8 @@ def compute_deadline(phase: str, longest: Longest, stakes: Stakes) -> float:
     if stakes.has_hung and phase in LOOP_PHASES:
         # A restart loop's watchdog could be no shorter than the start-up either.
         least = sum(longest.get(name, 0.0) for name in FIRST_PHASES)
+    elif stakes.is_stopped:
+        least = min(stakes.cost, NEW_PHASE_S)
     else:
         least = max(LONGER_MIN_S.get(phase, MIN_S), min(stakes.cost, NEW_PHASE_S))
     # A stall that comes back after a restart may be the program's own work.

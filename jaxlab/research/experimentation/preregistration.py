@@ -459,7 +459,7 @@ def _name_holdout(plans: Plans) -> str | None:
 def read_plans(workspace: Workspace, events: Sequence[Event]) -> Plans:
     """Returns the plans that `events` have registered, by number."""
     plans = {n: read_plan(workspace, n) for n in registration_events(events)}
-    return history.mark_void(workspace, plans)
+    return history.mark_void(workspace, plans, events)
 
 
 def registration_events(events: Sequence[Event]) -> dict[int, Event]:

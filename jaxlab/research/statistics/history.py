@@ -52,7 +52,12 @@ def load_plans(workspace: Workspace) -> Plans:
     paths = [f for f in workspace.files("plans") if f.endswith(".json")]
     numbers = sorted(int(Path(path).stem) for path in paths)
     plans = {n: workspace.read_json(f"plans/{n}.json") for n in numbers}
-    return mark_void(workspace, plans)
+    has_amendments = any(plan.get("amends") for plan in plans.values())
+    return (
+        mark_void(workspace, plans, workspace.read_events())
+        if has_amendments
+        else plans
+    )
 
 
 def find_denied_plans(events: Sequence[Event]) -> set[int]:
@@ -63,10 +68,10 @@ def find_denied_plans(events: Sequence[Event]) -> set[int]:
     return find_denials(events) - started
 
 
-def mark_void(workspace: Workspace, plans: Plans) -> Plans:
+def mark_void(workspace: Workspace, plans: Plans, events: Sequence[Event]) -> Plans:
     """Marks the denied amendments of finished plans, whose results thus stand."""
     amendments = {n: plan["amends"] for n, plan in plans.items() if plan["amends"]}
-    denied = find_denied_plans(workspace.read_events()) if amendments else set()
+    denied = find_denied_plans(events) if amendments else set()
     plans = dict(plans)
     for n in sorted(denied & amendments.keys(), reverse=True):
         if amendment_of(plans, n) is None:

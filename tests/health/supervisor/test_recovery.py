@@ -9,6 +9,7 @@ from benchmarks.health.support.simulated import (
     simulate,
     supervise,
 )
+from jaxlab.health.supervisor import deadline
 
 
 def evicted(job):
@@ -26,7 +27,9 @@ def test_first_failure_is_detected_and_restarts_in_place(fault, kind, seconds):
     first = job.select("diagnosis")[0]
     assert (first["kind"], first["ranks"]) == (kind, (0,))
     assert first["time"] <= 15 + seconds
-    assert evicted(job) == [[]] and job.seconds_lost < 26
+    assert evicted(job) == [[]]
+    # A rank that still runs may be waiting for a slow disk, and gets the deadline.
+    assert job.seconds_lost < (deadline.MIN_S + 13 if fault == "hang" else 26)
 
 
 @pytest.mark.slow

@@ -23,7 +23,8 @@ parser.add_argument(
     {default},
 )
 args = parser.parse_args()
-print("loss:", args.lr + random.Random(args.seed).random() / 99 + {noise})
+noise = random.Random(args.seed + str(args.lr)).random() / 99
+print("loss:", args.lr + noise + {noise})
 """
 TOML = f"""command = "{sys.executable} -S fit.py"
 metric = "loss"
