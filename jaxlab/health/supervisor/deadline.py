@@ -31,6 +31,8 @@ LONGER_MIN_S = {
     UNMONITORED: NEW_PHASE_S,  # it may be any phase
     AFTER_LOOP: float("inf"),  # a restart would repeat only the writing of results
 }
+UNDECLARED_SAVE_S = 600.0
+"""The minimum between steps for a job that declares no checkpoints, but may save."""
 MIN_WARNING_S = 50.0
 NEW_WARNING_S = 270.0
 """For a new phase; sooner than the 300 s of an unsupervised monitor."""
@@ -54,6 +56,7 @@ class Stakes(NamedTuple):
     """The seconds after which a restart has already ended a stall at this point."""
     is_stopped: bool = False
     """Whether a signal has stopped a rank, which is then known to do no work."""
+    declares_checkpoints: bool = True
 
 
 def compute_deadline(phase: str, longest: Longest, stakes: Stakes) -> float:
@@ -65,6 +68,8 @@ def compute_deadline(phase: str, longest: Longest, stakes: Stakes) -> float:
         least = min(stakes.cost, NEW_PHASE_S)
     else:
         least = max(LONGER_MIN_S.get(phase, MIN_S), min(stakes.cost, NEW_PHASE_S))
+    if phase == BETWEEN_STEPS and not stakes.declares_checkpoints:
+        least = max(least, UNDECLARED_SAVE_S)
     # A stall that comes back after a restart may be the program's own work.
     if phase not in longest or stakes.waited:
         least = max(least, NEW_PHASE_S, 2 * stakes.waited)

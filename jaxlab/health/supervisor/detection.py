@@ -260,6 +260,7 @@ def _detect_hang(
         has_hung=job.has_checkpoints and account.step > detectors.memory.hung_at_step,
         waited=max((x.attempt.stalled for x in repeats), default=0.0),
         is_stopped=bool(status.stopped.any()),
+        declares_checkpoints=job.has_checkpoints,
     )
     position = find_position(ranks, status, account.has_monitor, detectors.has_baseline)
     watch, verdict = hangs.update_watch(

@@ -8,6 +8,7 @@ import numpy as np
 
 from jaxlab.health.detectors.hang import detect_stall, stall_limit
 from jaxlab.health.detectors.slow_link import classify_hang
+from jaxlab.health.steer import REPORT_PAUSE_S
 from jaxlab.health.supervisor import deadline, root_cause
 from jaxlab.health.supervisor.context import Context
 from jaxlab.health.supervisor.deadline import Longest, Stakes
@@ -120,7 +121,10 @@ def _is_ordinary(diagnosis: Diagnosis, watch: Watch, status: JobStatus) -> bool:
     if stall.idle < min(TRANSFER_WINDOW_S, stall.age):
         return True
     is_everyone = len(diagnosis.ranks) in (0, len(status.alive))
-    return is_everyone and stall.age < 2 * watch.longest.get(stall.position.phase, 0.0)
+    reported_at = stall.age + REPORT_PAUSE_S  # see `steer.should_report`
+    return is_everyone and reported_at < 2 * watch.longest.get(
+        stall.position.phase, 0.0
+    )
 
 
 def pop_warning(

@@ -34,10 +34,11 @@ def test_first_failure_is_detected_and_restarts_in_place(fault, kind, seconds):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["stop", "hang"])
-def test_second_hang_is_ended_as_soon_as_the_first_and_takes_the_spare(kind):
+def test_second_hang_is_ended_soon_and_takes_the_spare(kind):
     job = simulate(Program(step_time=1.0), Fault(kind, 30), Fault(kind, 70))
     assert evicted(job) == [[], []] and "a" not in job.members
-    assert len(job.members) == 4 and job.seconds_lost < 2 * 40
+    first = deadline.MIN_S + 20 if kind == "hang" else 40
+    assert len(job.members) == 4 and job.seconds_lost < first + 40
 
 
 @pytest.mark.slow
@@ -100,9 +101,9 @@ def test_handler_that_did_not_save_is_not_relied_on_again(saves, restarts):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", [21, 30])
-def test_own_stall_in_every_epoch_costs_one_restart(first):
+def test_own_stall_in_every_epoch_costs_no_restart(first):
     stalls = [Fault("stall", step, 45.0) for step in range(first, 120, 40)]
-    assert evicted(simulate(Program(), *stalls)) == [[]]
+    assert evicted(simulate(Program(), *stalls)) == []
 
 
 @pytest.mark.slow
@@ -112,10 +113,12 @@ def test_stall_that_has_ended_by_itself_is_remembered():
 
 
 @pytest.mark.slow
-def test_program_without_checkpoints_gets_three_minutes():
+def test_hang_without_checkpoints_is_reported_early_and_ended_at_the_deadline():
     job = simulate(Program(declares_checkpoints=False), Fault("hang", 30))
     warning, _, restart = job.select("diagnosis", "restart")
-    assert restart["time"] - warning["time"] == pytest.approx(180, abs=1)
+    hung_at = Program().startup + 29 * Program().step_time
+    assert warning["time"] - hung_at < 10
+    assert restart["time"] - hung_at == pytest.approx(deadline.MIN_S, abs=2)
     assert evicted(job) == [[]] and "train.py:7" in warning["text"]
 
 

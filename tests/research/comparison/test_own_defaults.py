@@ -5,7 +5,7 @@ import sys
 import pytest
 
 from jaxlab.research.comparison.own_defaults import find_suspects
-from tests.research.comparison.test_planted_changes import (
+from tests.research.support.repositories import (
     check,
     commit,
     create_repository,

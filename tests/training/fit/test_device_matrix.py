@@ -142,19 +142,26 @@ def test_gossip_overlaps_with_matmuls_on_h100s():
 
 
 @pytest.mark.parametrize(
-    "name, flags, kernel",
+    "name, flags, gpus, kernel",
     [
-        campaign("SmolLM2-1.7B", "", "XLA's attention"),
-        ("Llama-3-8B", "--grad-accum-steps 4 --model.remat block", FLASH),
-        campaign("Llama-3-8B", "", FLASH),
-        campaign("noloco_7b", "", FLASH),
+        campaign("SmolLM2-1.7B", gpu_memory.LORA, "cuda:t4:1", "XLA's attention"),
+        (
+            "Llama-3-8B",
+            f"{gpu_memory.LORA} --grad-accum-steps 4 --model.remat block",
+            "cuda:rtx4090:1",
+            FLASH,
+        ),
+        campaign("Llama-3-8B", gpu_memory.LORA, "cuda:rtx4090:1", FLASH),
+        campaign("noloco_7b", "", "cuda:h100:2x8", FLASH),
     ],
 )
-def test_dry_run_fits_the_card(name, flags, kernel, tmp_path, capsys, monkeypatch):
+def test_dry_run_fits_the_card(
+    name, flags, gpus, kernel, tmp_path, capsys, monkeypatch
+):
     monkeypatch.setattr("jaxlab.commands.overlap.COMPILE_ONLY_ENV", {})
     monkeypatch.setenv("XLA_CLIENT_MEM_FRACTION", "0.75")  # all that jax 0.11 takes
     arguments = [*gpu_memory.make_arguments(name, tmp_path), *flags.split()]
-    target = ["--dry-run", "--target", gpu_memory.TARGETS[name]]
+    target = ["--dry-run", "--target", gpus]
     run_command(["train", *arguments, *target, "--out", str(tmp_path / "run")])
     report = capsys.readouterr().out
     assert f"kernels   {kernel}" in report
