@@ -277,14 +277,14 @@ def dart_gradient(
             scores = _score(score, theta, subset.batch, minibatch.batch)
             return _evaluate_objective(scores, subset, run)
 
-        backward = partial(jax.grad(loss, has_aux=True), params)
+        backward = partial(_differentiate, loss, params)
         gradient, tally = _in_bucket(
             backward, score, find_bucket, subset.batch, minibatch.batch
         )
         # Micro-batches differ in their numbers of trained steps. Weighting each mean by
         # that number makes the result independent of how the batch is split.
         _, steps = tally.means["loss"]
-        gradient = jax.tree.map(lambda x: steps * x, constrain_state(gradient))
+        gradient = jax.tree.map(lambda x: steps * x, gradient)
         return (gradient, tally.means), tally.maxima
 
     valid = jnp.any(minibatch.batch.mask, axis=1)
@@ -406,7 +406,7 @@ def cloning_step(
     batch = jax.tree.map(jnp.asarray, batch)
     valid = jnp.asarray(batch.mask).any(1)
 
-    def on_microbatch(subset: Batch) -> tuple[chex.ArrayTree, None]:
+    def on_microbatch(subset: Batch) -> tuple[tuple[optax.Updates, Any], None]:
         def loss(
             theta: optax.Params, score: ScoreFn
         ) -> tuple[jax.Array, dict[str, jax.Array]]:
@@ -416,9 +416,9 @@ def cloning_step(
             reported = jax.lax.stop_gradient({"loss": nll, "entropy": entropy})
             return nll - entropy_coef * entropy if entropy_coef else nll, reported
 
-        backward = partial(jax.grad(loss, has_aux=True), train.params)
+        backward = partial(_differentiate, loss, train.params)
         gradient, sums = _in_bucket(backward, score, find_bucket, subset, subset)
-        return (constrain_state(gradient), sums), None
+        return (gradient, sums), None
 
     (gradient, sums), _ = _microbatched(on_microbatch, batch, valid, size)
     steps = jnp.maximum(valid.sum(), 1)
@@ -530,6 +530,16 @@ def _microbatched(
     last = jnp.max(jnp.where(valid, 1 + jnp.arange(len(valid)), 0))
     needed = (last + size - 1) // size
     return jax.lax.fori_loop(0, needed, accumulate, (totals, stacked))
+
+
+def _differentiate[T](
+    loss: Callable[[optax.Params, ScoreFn], tuple[jax.Array, T]],
+    params: optax.Params,
+    score: ScoreFn,
+) -> tuple[optax.Updates, T]:
+    """Returns the sharded gradient, and the second result of `loss`."""
+    gradient, extras = jax.grad(loss, has_aux=True)(params, score)
+    return constrain_state(gradient), extras
 
 
 def _in_bucket[T](

@@ -3,10 +3,11 @@
 A prompt's shape has room for its longest history, of which most steps use a half.
 """
 
-MAX_BUCKETS = 8
-RATIO = 1.2
+MAX_BUCKETS = 3
+"""Each costs memory and compilation: with eight, `gui_osworld` exceeds 80 GB."""
+RATIO = 1.72
 """Of a bucket's length to that of the next shorter one."""
-MIN_SAVED_TOKENS = 1024
+MIN_SAVED_TOKENS = 2560
 """A bucket that saves fewer is not worth its compilation."""
 MULTIPLE = 128
 """Attention kernels work on blocks of this many tokens."""
