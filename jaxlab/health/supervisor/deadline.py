@@ -57,6 +57,7 @@ class Stakes(NamedTuple):
     is_stopped: bool = False
     """Whether a signal has stopped a rank, which is then known to do no work."""
     declares_checkpoints: bool = True
+    """If not, a long pause between steps may be the job's first save."""
 
 
 def compute_deadline(phase: str, longest: Longest, stakes: Stakes) -> float:

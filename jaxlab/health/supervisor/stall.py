@@ -157,7 +157,7 @@ def follow_job(
     for pauses in (state["pauses"] for state in states if "pauses" in state):
         lengths += [(name, max(x)) for name, x in pauses["lengths"].items()]
     longest = dict(longest)
-    if not any(map(has_left, states)):  # else an exit has cut the phase short
+    if not any(map(has_left, states)):  # else an exit has ended the phase early
         for name, seconds in lengths:
             longest[name] = max(seconds, longest.get(name, 0.0))
     return Stall(position, now, now), longest
